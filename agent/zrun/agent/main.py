@@ -86,7 +86,7 @@ COORDINATOR_WAIT_S: Final = 10.0
 DUPLICATE_SIGNAL_S: Final = 5.0
 """A second SIGTERM within this time is a duplicate: a scheduler signals every process, and parents forward it."""
 _QUIET_S: Final = 3.0
-"""After this long without the coordinator, the agent looks this often for an announced requeue."""
+"""Once the coordinator has been silent this long, the agent checks at this interval whether a requeue is waiting."""
 _LIVENESS_S: Final = 2.0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
 
@@ -136,7 +136,7 @@ class AgentConfig:
     own_env: bool = False
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
     refer: tuple[str, int] | None = None
-    """Where to refer joining nodes to the coordinator between attempts."""
+    """The host and port on which, between attempts, the agent tells joining nodes where the coordinator is."""
     starter: ShimStarter = start_shim
 
     def address(self) -> str:
@@ -207,10 +207,11 @@ class Agent:
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
         """Tracks the contact with the coordinator. Its `reach.quiet_s` is the time since the last one."""
+        # The local address of each new connection shows on which network the other agents can reach this one.
         self._client.opened = lambda address: self._reachability.open(
             choose_address(address, networks(), env.snapshot())
         )
-        self._client.fixed_address = config.url is not None
+        self._client.fixed_address = config.url is not None  # a rejection by the coordinator is then final
 
         # Checks and services that run beside the jobs
         self._health = HealthCheck()
@@ -356,7 +357,8 @@ class Agent:
             self._log.error("node partitioned", job=name, why=why)
             text = f"node {self.node} was cut off: {why}; its agent stopped its workers"
             self._jobs[name].feed(e.Partitioned(text, time.time()))
-        abandoned = self._reachability.abandoned and self._command is None  # a node's command sets its own patience
+        # A node that has joined through a command of its own waits for `_patience_s` instead.
+        abandoned = self._reachability.abandoned and self._command is None
         if abandoned and self._exit_reason is None and all(job.idle for job in self._jobs.values()):
             self._exit = Exit.UNREACHABLE
             self.end("the coordinator and the other nodes were unreachable for too long")
@@ -451,10 +453,10 @@ class Agent:
 
     def _on_term(self) -> None:
         """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
-        before = self._term_at
+        previous_term_at = self._term_at
         self._term_at = time.monotonic()
         if self._shutdown_deadline is not None:
-            if self._term_at - before > DUPLICATE_SIGNAL_S:
+            if self._term_at - previous_term_at > DUPLICATE_SIGNAL_S:
                 self.end("received a second termination signal")
             return
 
@@ -476,7 +478,8 @@ class Agent:
         """Preempt the jobs that list this signal in preempt.signals. The agent keeps running."""
         self._log.warning("signal", signal=name)
         for job in self._jobs.values():
-            if name in job.spec.preempt.signals and not job.spec.is_task:  # see launch/task_signals.py
+            # The script of an srun task gets the signal itself, and may handle it (launch/task_signals.py).
+            if name in job.spec.preempt.signals and not job.spec.is_task:
                 job.feed(e.PreemptRequested())
 
     def end(self, why: str) -> None:
@@ -505,6 +508,8 @@ class Agent:
                 self._spawn(self._jobs[job].stacks(into))
             case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
                 self._spawn(self._jobs[job].profile(request, into, partial(self._send_profile, job)))
+
+            # Examine asks either for a node check, which tests the GPUs and the network, or for `zrun doctor`'s facts.
             case Examine(check=check) if check is not None:
                 task = asyncio.create_task(self._check_node(message, self._jobs.get(check.job)))
                 self._node_checks[task] = check.job if check.job in self._jobs else ""
@@ -552,6 +557,8 @@ class Agent:
         self._client.changed()
 
     async def _check_node(self, request: Examine, job: JobRunner | None) -> None:
+        """Run a node check. Tell the coordinator its port, the start of its all-reduce, and finally its outcome."""
+
         def reply(**fields: Any) -> None:
             self._replies.append(Examined(request.number, {}, time.time(), **fields))
             self._client.changed()

@@ -143,6 +143,7 @@ def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
     sizes = {path: size for path, size in state.record.appended.items() if size is not None}
     # `swept` means that the attempt's processes have been killed and cleaned up.
     ended = sizes and state.record.swept
+    # `grown_files` caches its answer under `mark`, which identifies the attempt.
     return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
 
 

@@ -61,10 +61,11 @@ def check_stragglers(
     """Compare all ranks. `rows` and `nodes` are by rank, and `reports` are those of the attempt's nodes."""
     current = job.state.current
     assert current is not None
-    detector = job.watch.stragglers
-    detector.stages = job.watch.detector.stages if job.watch.detector else {}
+    straggler_detector = job.watch.stragglers
+    # The hang detector, `job.watch.detector`, knows which pipeline stages each rank runs.
+    straggler_detector.stages = job.watch.detector.stages if job.watch.detector else {}
     now = cluster.clock.now()
-    new_stragglers = detector.look(
+    new_stragglers = straggler_detector.look(
         rows,
         nodes,
         lambda node: cluster.table.nodes[node].vitals.throttled_gpus,
@@ -74,10 +75,10 @@ def check_stragglers(
     for straggler in new_stragglers:
         job.log.warning("straggler", attempt=current.number, why=straggler.text)
         job.run_files.remark(cluster.pipeline.committed_n, "straggler", **straggler.to_dict())
-    report_findings(cluster, job, current.number, detector.findings(now))
+    report_findings(cluster, job, current.number, straggler_detector.findings(now))
 
     if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
-        persistent = detector.persistent(now, for_s)
+        persistent = straggler_detector.persistent(now, for_s)
         if persistent.keys() != current.slow.keys():
             cluster.emit(job.id, StragglersChanged(current.number, persistent))
 

@@ -103,7 +103,7 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     near_memory_limit: int = 0
     """The container's memory limit in bytes, if its use is near that and an OOM kill would take the agent too."""
     host: str = ""
-    """As in NodeReport."""
+    """Slurm's name for the machine, which several nodes may share."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):
@@ -327,7 +327,11 @@ class Suspended(_Event, frozen=True, tag="Suspended"):
 class Command(_Event, frozen=True, tag="Command"):
     """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice.
 
-    The notices are `fenced`, `relaunched` and `save_too_slow`.
+    The notices are:
+
+        fenced          the scheduler has killed the nodes that have not reconnected
+        relaunched      an interrupted run has been launched again
+        save_too_slow   a final save may not finish before the deadline
     """
 
     what: str

@@ -44,6 +44,7 @@ def choose_form(
         a shell script that names a launcher   LAUNCHER        LAUNCHER
         any other shell script                 COMMAND         COMMAND
     """
+    # torchrun reads these two variables like its options --module and --no-python.
     has_torchrun_variables = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
     if (
         not program
@@ -59,15 +60,19 @@ def choose_form(
         translate(translation)
         validate_command(translation.run)
     except Wrong:
+        # A job could not run this, as with `python -c ...` or `time ...`. If a shell could, it runs as a child.
         is_program = "/" not in program[0] or os.access(program[0], os.X_OK)
-        return Form.LAUNCHER if is_program and not says_run else Form.RANKS  # such as `python -c` or `time`
+        return Form.LAUNCHER if is_program and not says_run else Form.RANKS
 
     # The translation sets `launcher: exec` for a program that is executed, as opposed to a Python script.
     is_executed = "launcher" in translation.settings
     if translation.names_launcher:
+        # zrun can replace a launcher on the command line, but not one that a shell script calls.
         is_inside_script = is_executed and Path(translation.run[0]).name not in LAUNCHERS
         return Form.RANKS if says_run and not is_inside_script else Form.LAUNCHER
 
+    # A shell script, or a command that a package has installed in `bin`, may still reach a launcher.
     is_tool = is_executed or Path(translation.run[0]).parent.name == "bin"
+    # The translation removes a leading `python`. If it has changed nothing, the user has named the script itself.
     is_given_as_script = translation.run == program or says_run
     return Form.RANKS if is_given_as_script and not is_tool else Form.COMMAND

@@ -32,7 +32,7 @@ _SIZES: Final = re.compile(rb"^(VmSize|VmRSS|RssAnon|RssShmem):\s+(\d+)", re.MUL
 _LIMITS: Final = re.compile(rb"^Max (open files|address space) +(\d+)", re.MULTILINE)
 _LOADER_NAME: Final = b"Name:\tpt_data_worker"
 _PROBES_PER_SAMPLE: Final = 2
-"""How many known children have their pages examined again. New ones always do."""
+"""How many of the known children get a new _Probe in each sample. A new child always gets one."""
 _USABLE_GPU_SHARE: Final = 0.95
 """The CUDA context, NCCL and fragmentation take about the rest."""
 
@@ -94,7 +94,9 @@ class UsageMeter:
         self._node_bytes = read_number(PROC / "meminfo", "MemTotal:") << 10
         self._max_mappings = int(read_or_empty(PROC / "sys/vm/max_map_count") or 0)
 
-    def measure(self, ranks: Sequence[LiveRank], zruns: ZrunMemory, step: int, now: float) -> tuple[Sample, NodeUsage]:
+    def measure(
+        self, ranks: Sequence[LiveRank], zrun_memory: ZrunMemory, step: int, now: float
+    ) -> tuple[Sample, NodeUsage]:
         """Return a sample for the leak detector, and a summary for the node's report."""
         rank_pids = {rank.pid for rank in ranks}
         families = {rank: family for rank in ranks if (family := _read_family(rank, rank_pids))}
@@ -107,16 +109,18 @@ class UsageMeter:
         for process in processes:
             by_holder[process.holder].append(process)
 
-        shm = _read_shm(by_holder, zruns)
-        readings = [self._read_host_memory(list(families.values()), shm.used, zruns), shm]
+        shm = _read_shm(by_holder, zrun_memory)
+        readings = [self._read_host_memory(list(families.values()), shm.used, zrun_memory), shm]
         for holder, group in by_holder.items():
             readings += self._read_own_limits(holder, group)
         readings += [_read_gpu(rank.rank, rank.gpu) for rank in families if rank.gpu is not None]
 
-        pids = {holder: max(group, key=lambda process: process.private).pid for holder, group in by_holder.items()}
-        of_ranks = tuple(_summarize(rank, family) for rank, family in families.items())
-        sample = Sample(now, step, [reading for reading in readings if reading.limit], pids)
-        return sample, NodeUsage(of_ranks, shm.used, shm.limit)
+        largest_pids = {
+            holder: max(group, key=lambda process: process.private).pid for holder, group in by_holder.items()
+        }
+        rank_usages = tuple(_summarize(rank, family) for rank, family in families.items())
+        sample = Sample(now, step, [reading for reading in readings if reading.limit], largest_pids)
+        return sample, NodeUsage(rank_usages, shm.used, shm.limit)
 
     def _discount_inherited(self, children: Sequence[_Process], now: float) -> None:
         """Subtract from each child's private memory what it still shares with its parent."""
@@ -133,6 +137,7 @@ class UsageMeter:
             child.mapped = probe.mapped
 
     def _read_host_memory(self, families: Sequence[list[_Process]], in_shm: int, zrun_memory: ZrunMemory) -> Reading:
+        """Return the node's reading. `in_shm` is the number of bytes in /dev/shm, without zrun's own."""
         shares: dict[Holder, int] = defaultdict(int)
         private = 0
         shared = 0
@@ -150,10 +155,13 @@ class UsageMeter:
         free, limit = min(read_memory(pid=pid) for pid in one_per_cgroup.values())
         # zrun would free its own memory before the job runs out, so that counts as room.
         room = free + zrun_memory.total
+
         limit_name = "the node's memory" if limit == self._node_bytes else "its cgroup"
         if 0 < self._allocation <= limit:
             limit_name = "Slurm's --mem"
-        if 0 < self._allocation < limit:  # no cgroup enforces it
+        # If Slurm has granted less than the kernel allows, the kernel's free memory overstates the room. With
+        # --mem=64G and ranks that use 50 GB, at most 14 GB are left, however much the node has free.
+        if 0 < self._allocation < limit:
             limit = self._allocation
             largest_shared = max(process.shared for family in families for process in family)
             room = min(room, max(0, limit - private - largest_shared))

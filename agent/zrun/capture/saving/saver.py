@@ -35,7 +35,8 @@ class LoopSaver(Saver, DiskPolicy):
        `save`. In a stop, it trains another step and calls `save` again for as long as `delays_stop` is true.
     4. Capture calls `depart`.
 
-    `tracker` counts the script's own saves. `guard` catches every RefusalError that the ranks have agreed on.
+    A rank *refuses* its state if zrun cannot save the loop's variables faithfully. All ranks then raise RefusalError,
+    which `guard` catches. `tracker` counts the script's own saves.
     `on_first_state` is called when the first state has been taken.
     """
 
@@ -72,7 +73,7 @@ class LoopSaver(Saver, DiskPolicy):
         sequence.cache.training_begins(components, sequence.settings.keep_last)
         self._saver.start_snapshots(None)
         self._saver.policy = self
-        # The series now belongs to this loop, so no other training may resume from it or save into it.
+        # The job has one sequence of states. No other training may now resume from it or save into it.
         sequence.newest = None
         sequence.use = Use.TAKEN
 
@@ -90,7 +91,7 @@ class LoopSaver(Saver, DiskPolicy):
         """Return whether the counted step may be saved. The answer is equal on all ranks. Collective."""
         step = self._training.step
         self._sequence.step = step
-        self._rank.boundary = step
+        self._rank.boundary = step  # if the script raises later, the next attempt saves at this step
         if self._training.pending_request() is not StopKind.NONE:
             return True
 
@@ -113,7 +114,7 @@ class LoopSaver(Saver, DiskPolicy):
         return save_at is not None and 0 <= save_at - self._training.step <= 1
 
     def arrive(self, *, can_save: bool) -> None:
-        """Agree on whether this step can be saved. Collective."""
+        """Agree on whether this step can be saved, and prepare the values that describe its state. Collective."""
         self._has_arrived = not self._ranks.on_any_rank(not can_save)
         began_at, first_step = self._start_time_and_step
         step_s = (time.monotonic() - began_at) / max(1, self._training.step - first_step)
@@ -121,6 +122,7 @@ class LoopSaver(Saver, DiskPolicy):
             "training": self._training_id,
             "attempt": self._rank.attempt,
             "step": self._training.step,
+            # `marks` has the position of each nested loop. With `step_s`, a resume weighs the cost of repeating steps.
             "position": {"outermost": self._state.marks[:1], "step_s": step_s},
         }
 
@@ -139,6 +141,7 @@ class LoopSaver(Saver, DiskPolicy):
     # As a Saver
 
     def snapshot(self, *, last: bool) -> None:
+        """Take a snapshot if one is due, follows the script's own save, or precedes an expected failure."""
         if not self._has_arrived or self._training.stop_step is not None:
             return
         if self._snapshot_delay is None:
@@ -147,7 +150,7 @@ class LoopSaver(Saver, DiskPolicy):
             self._owes_snapshot = False
             self._saver.snapshot_now(last=False)
         if self._precedes_failure():
-            self._saver.snapshot_now(last=True)
+            self._saver.snapshot_now(last=True)  # with `last`, the time budget does not apply
             self._saver.save_for_retry()
 
         self.agree_on_refusal()
@@ -187,8 +190,9 @@ class LoopSaver(Saver, DiskPolicy):
     def delays_stop(self) -> bool:
         """Return whether training goes on after the stop's first save."""
         assert self._training.stop_step is not None
-        self._verifier.recorder.flush(wait=True)  # the Training may leave in any case
-        # A resume will compare its first steps with these.
+        # Write the recorded steps now, because the Training may stop whatever this returns.
+        self._verifier.recorder.flush(wait=True)
+        # Train a few steps beyond the save, so that a resume can compare its first steps with them.
         if self._training.step < self._training.stop_step + repeated_steps.STEPS:
             return True
         return self._script_saves.is_waiting()

@@ -20,7 +20,9 @@ from zrun.capture.script.syntax import SourceFile
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """The arguments of progress bars, which do not affect the items."""
 _CALL_DEPTH: Final = 2
+"""How many levels of the script's own functions are followed from a header."""
 DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
+"""The names of functions that draw random numbers."""
 _GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
 _WITH_HIDDEN_STATE: Final = (
     *(itertools.chain, itertools.cycle, itertools.repeat),
@@ -46,7 +48,10 @@ class Header:
     """The variables that some function of the file assigns from outside their scope."""
 
     def obstacle(self, *, is_outermost: bool) -> str | None:
-        """Return why it would give other items in a resume. The outermost one sees the same set-up both times."""
+        """Return why the header would give other items in a resume, or None.
+
+        The outermost header may draw random numbers, because it runs right after the same set-up both times.
+        """
         if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
         if not is_outermost and self.shuffling:
@@ -111,6 +116,7 @@ def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
 
 def _suspended_generators(header: ast.expr, texts: Mapping[str, str]) -> list[ast.FunctionDef]:
     """Return the script's generators that stay suspended while the loop runs. In `list(batches())`, none does."""
+    # Look at the outer call and at its arguments, as in `enumerate(batches())`.
     calls = _calls_in([header, *getattr(header, "args", ())])
     generators = list(filter(yields, find_functions(calls, texts)))
     return generators if calls.isdisjoint({"list", "sorted", "tuple"}) else []
@@ -119,7 +125,8 @@ def _suspended_generators(header: ast.expr, texts: Mapping[str, str]) -> list[as
 def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
     """Return the nodes of a function whose values a resume would compute again.
 
-    A generator's variables are restored, but not the iterators of its own loops.
+    An ordinary function is called again, so all of it counts. A generator gets its variables restored instead, and
+    only the headers of its own `for` loops are evaluated again.
     """
     if not yields(function):
         return list(ast.walk(function))
@@ -151,6 +158,7 @@ def _constant_keys_in(nodes: list[ast.AST]) -> set[str]:
 def _used_by(call: ast.Call) -> set[str]:
     """Return the names that a call uses: `model.sample(count)` uses "model", "sample" and "count"."""
     parts = [call.func, getattr(call.func, "value", None), *call.args, *(keyword.value for keyword in call.keywords)]
+    # A variable's node has its name in `id`, and an attribute's in `attr`.
     return {getattr(part, "id", "") or getattr(part, "attr", "") for part in parts} - {"self"}
 
 
@@ -170,6 +178,7 @@ def _shuffles(function: ast.FunctionDef) -> bool:
 def find_hidden_iterator(loop: ast.For, variables: Mapping[str, Any]) -> str | None:
     """Return the name of an iterator of itertools that the header makes, and whose position cannot be seen."""
     calls = (node for node in _relevant(loop.iter, skips_start=False) if isinstance(node, ast.Call))
+    # Look up every part of the called name, to find `chain` in `itertools.chain.from_iterable(...)` too.
     called = [_look_up(part, variables) for call in calls for part in ast.walk(call.func)]
     return next((kind.__name__ for kind in _WITH_HIDDEN_STATE if any(kind is other for other in called)), None)
 

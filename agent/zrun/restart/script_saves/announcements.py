@@ -51,7 +51,8 @@ class SaveTerms:
         arguments: A suggestion for `restart.args`, if zrun knows no way.
         lacks: What the save is known not to restore.
         is_export: It has no optimizer state.
-        lead: It is preferred to zrun's state if it is newer by more steps than this. None if that is never certain.
+        lead: A restart prefers it to zrun's state if it is more than this many steps newer. With None, the job's
+            resume point stays at zrun's state, because the restart's choice cannot be predicted.
         origin: A checkpoint from before this job, which the script has read before its first step.
 
     """
@@ -102,9 +103,9 @@ class Announcer:
     """Follows rank 0's ledger, and announces a save once training has continued and its files are complete.
 
     It announces what a restart would use, so it passes over a save that holds less than an earlier one, such as a copy
-    of the best model. A script that ends or is stopped may not get that far. Its last save is checked at its exit, as
-    by a restart. A script that raises may be killed before its exit, so a save that has replaced the previous one is
-    checked before the error is reported.
+    of the best model.
+
+    No further step follows the script's last save. That one is judged by its files when the script exits.
     """
 
     def __init__(self, rank: RankContext, tracker: Tracker) -> None:
@@ -160,13 +161,15 @@ class Announcer:
         earlier = self._newest or self._loaded_save
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
+        # A background thread's save may span several steps, but a framework finds its checkpoint by the exact step.
         if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
-            return  # a framework finds its checkpoint by the exact step
+            return
 
         interval_s = time.monotonic() - self._saved_at
         self._saved_at += interval_s
         self._newest = save
         self._origin.compare_with(save)
+        # Publish how many saves have finished, and at what interval.
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
         path = os.path.commonpath(save.state_files)
@@ -178,6 +181,7 @@ class Announcer:
         loaded = self._tracker.resumption.loaded_save
         if loaded is None:
             return None
+        # `replay` builds the list of saves from ledger entries.
         return next(
             (save for save in saves.replay(self._tracker.entries) if save.id == loaded and save.state_files), None
         )
@@ -240,7 +244,8 @@ class Announcer:
     # At the script's end
 
     def _at_error(self, _error: BaseException) -> None:
-        if saves.replay(tuple(self._pending.entries)):
+        """Correct the resume point before an exception is reported, since the rank may be killed before it exits."""
+        if saves.replay(tuple(self._pending.entries)):  # the script has saved something
             # Failing or stalled storage must not hold back the report of the error.
             with closing(StorageThread()) as storage, suppress(OSError):
                 storage.post(self._announce_replacement)
@@ -248,7 +253,9 @@ class Announcer:
     def _announce_replacement(self) -> None:
         """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
         with self._tracker.paused():
+            # Leave out the writes that zrun has undone by putting the earlier files back.
             recorded = saves.replay(shield.without_undone(self._tracker.ledger.read()))
+            # A save is `damaged` once some of its files have been replaced or removed.
             finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
             if finished and finished[-1].damaged:
                 self._announce_last_save()
@@ -269,7 +276,10 @@ class Announcer:
             self._announce_unusable(recorded_saves[-1], announced=self._newest)
 
     def _announce_unusable(self, save: saves.Save, *, announced: saves.Save) -> None:
-        """A last save may be unlike the others, and still have replaced the files that were `announced`."""
+        """Report that a restart cannot resume, if `save` is no checkpoint but has overwritten the `announced` one.
+
+        For example, a script may end by writing only its weights to the file that held its full checkpoint.
+        """
         replaced = [path for path in save.state_files if path in announced.state_files]
         if replaced and all(map(file_types.is_complete, replaced)):
             is_export = latest.is_export(save)

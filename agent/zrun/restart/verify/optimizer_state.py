@@ -27,13 +27,14 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
     The rates of a wrapped optimizer are left out, because its wrapper may pass them on only during the step.
     """
     optimizers = list(optimizers)
-    # The digest takes every nth tensor. In the state's own order, those could all be step counts.
+    # With a `limit`, the digest takes every nth tensor. Adam's state repeats (step, exp_avg, exp_avg_sq), so every
+    # third tensor would be only the step counts. Sorting breaks that pattern.
     tensors = sorted(_state_tensors(optimizers), key=lambda tensor: tensor.ndim)
     tensors += [master for optimizer in optimizers for master in live_objects.master_weights(optimizer)]
 
     rates = []
     for name, optimizer in _with_nested(optimizers).items():
-        # A name ends in an index if its optimizer is an outermost one, or is in the list or dict of a wrapper.
+        # Take "0" and "0/inner:optimizers.1", but not the wrapped "0/inner:base_optimizer".
         groups = getattr(optimizer, "param_groups", ()) if name[-1].isdigit() else ()
         if groups:
             rates.append([float(group.get("lr") or 0) for group in groups])
@@ -41,7 +42,7 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
 
 
 def _with_nested(optimizers: list[Any]) -> dict[str, Any]:
-    """Return the optimizers, named "0", "1" and so on, and those that they wrap, named by their path from there."""
+    """Return the optimizers, named "0", "1" and so on, and those that they hold, named like "0/inner:ATTRIBUTE"."""
     from zrun.restart.models.nested_optimizers import with_nested
 
     return with_nested(
@@ -119,6 +120,7 @@ def compare_with_restore(recorded: Sample, optimizers: list[Any], *, after_hooks
         return []
     if after_hooks:
         return _results(differences, optimizers, "Set up the optimizer only at step 0.")
+    # The loop has run, so a changed rate is normal, and a changed state proves nothing either way.
     return [] if Risk.OPTIMIZER_DIFFERS in differences else _agreement(optimizers)
 
 
@@ -153,6 +155,7 @@ def _describe_other_rate(recorded_rates: list[float], rates_by_optimizer: list[l
     """Describe the first rate that differs, or return "" if some live optimizer has the recorded rates."""
     with_as_many_groups = [rates for rates in rates_by_optimizer if len(rates) == len(recorded_rates)]
     descriptions = []
+    # If no optimizer has that many groups, compare with the first one, as far as both have groups.
     for live_rates in with_as_many_groups or rates_by_optimizer[:1]:
         mismatches = [
             f"the learning rate is {rate:.7g} instead of {recorded_rate:.7g}"

@@ -45,7 +45,11 @@ TOO_LONG: Final = f"has more than {MAX_VALUES} values or {MAX_TENSORS} tensors"
 
 
 class Serializer:
-    """Makes the record of an `entry` in a `survey`, which is one listing of all attributes by the `finder`."""
+    """Makes the record of an attribute.
+
+    The `finder` lists the attributes of objects such as callbacks, which are their *owners*. One such listing is a
+    `survey`, and each attribute in it an `entry`. An entry with the key SELF stands for its owner's own state_dict().
+    """
 
     def __init__(self, finder: Attributes, clocks: Clocks) -> None:
         self._finder = finder
@@ -54,12 +58,15 @@ class Serializer:
     def serialize(
         self, survey: AttributeSurvey, entry: Found, *, is_late: bool
     ) -> tuple[dict[str, Any], list[torch.Tensor]]:
-        """Return the record and its tensors, or raise CheckpointError. A restart lacks a value that `is_late`."""
+        """Return the record and its tensors, or raise CheckpointError.
+
+        `is_late` says that the value was created during the training, so it will not exist when a restart restores.
+        """
         label = "state_dict()" if entry.key == SELF else entry.key
         tensors: dict[str, torch.Tensor] = {}
         try:
             form, content = self._content_of(survey, entry)
-            encode(content, label, tensors)
+            encode(content, label, tensors)  # fills `tensors`, and raises if the content cannot be stored
         except Exception as error:  # also from a state_dict() of the script; the rest is still worth saving
             is_explained = isinstance(error, CheckpointError)
             message = message_of(error)
@@ -67,6 +74,7 @@ class Serializer:
 
         if form == "tensors" and len(tensors) > MAX_TENSORS:
             raise CheckpointError(f"{label} {TOO_LONG}")
+        # The other forms are loaded into an existing object, which a restart would not have.
         if form != "tensors" and is_late:
             raise CheckpointError(f"{label} is created after the first step")
         for name, tensor in tensors.items():
@@ -87,7 +95,7 @@ class Serializer:
         # `cut` has the values that the survey has examined only in part.
         if entry.path in survey.cut and isinstance(value, CONTAINERS):
             raise CheckpointError(f"{entry.key} has more than {survey.max_items} objects, or {TOO_LONG}")
-        if not values_in(value):
+        if not values_in(value):  # the list is empty only if there are more than MAX_VALUES
             raise CheckpointError(f"{entry.key} {TOO_LONG}")
         if self._clocks.is_temporary_path(value, type(owner_of(entry)), entry.key):
             raise CheckpointError(f"{entry.key} names a temporary file, which a restart may not find")
@@ -98,7 +106,10 @@ class Serializer:
 
 
 def saves_state_dict(survey: AttributeSurvey, entry: Found) -> bool:
-    """Whether the value is saved through its state_dict(), and not as a reference to an owner."""
+    """Whether the value is saved through its state_dict().
+
+    An object in `survey.paths` has been searched for attributes of its own, so only a reference to it is saved.
+    """
     return entry.key == SELF or (is_stateful(entry.value) and id(entry.value) not in survey.paths)
 
 
@@ -133,7 +144,10 @@ def has_objects(record: Mapping[str, Any]) -> bool:
 
 
 def read_old_devices(record: Mapping[str, Any]) -> None:
-    """Up to 0.5.0, a record said itself which of its tensors were on the host. At first, one flag stood for all."""
+    """Mark the tensors that a record of zrun 0.5.0 or older wants restored to the host.
+
+    Such a record has "on_cpu": a list with one flag per tensor or, in the oldest ones, a single flag for all.
+    """
     if "on_cpu" not in record:
         return
     tensors: dict[str, torch.Tensor] = {}

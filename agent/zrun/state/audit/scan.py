@@ -81,11 +81,13 @@ class Scan(Walker):
     """
 
     budget = 256
+    """How many values the walk may examine in one attribute of a root."""
     max_items = 32
 
     def __init__(self, train_state: TrainState, *, captured: bool = False) -> None:
         super().__init__()
         self.entries: dict[str, Entry] = {}
+
         components = train_state.models | train_state.stateful
         captured_indexes = train_state.indexes() if captured else {}
         self.models = {
@@ -104,6 +106,7 @@ class Scan(Walker):
         # A torch.Generator that is passed to Session is wrapped in an object that holds it as `generator`.
         generators = [getattr(owner, "generator", None) for owner in others.values()]
         self._saved_ids = set(map(id, [*modules, *others.values(), *generators]))
+        """The ids of the objects that a checkpoint saves. A further reference to one of them is not followed."""
 
         self._roots: dict[str, _Root] = {}
         self._scope = Ownership("")
@@ -116,6 +119,7 @@ class Scan(Walker):
             if node.holder is None:
                 node.context = self._roots[node.path].scope
             elif node.is_attribute and not isinstance(node.holder.value, partial):
+                # A `partial` is fingerprinted as a whole, so its arguments need no entries of their own.
                 self._add_attribute(node, node.holder)
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
@@ -158,11 +162,13 @@ class Scan(Walker):
                 self.entries[f"{label}.{name}.metadata"] = Entry(metadata, scope, type(tensor), "metadata")
 
     def _add_other_roots(self, others: Mapping[str, Any], loader_parts: Mapping[str, Any]) -> None:
+        """Add the optimizers and other stateful objects, and then the loader's parts that are not among them."""
         for component, owner in others.items():
             scope = Ownership(component, in_loader=any(owner is source for source in loader_parts.values()))
             self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
         for name, owner in loader_parts.items():
             if id(owner) not in self._saved_ids:
+                # Of these parts, only the sampler counts as restored by its own load methods.
                 restored = _restored(owner) if name == "sampler" else frozenset()
                 self._roots[name] = _Root(owner, Ownership(name, in_loader=True), restored)
 
@@ -176,6 +182,7 @@ class Scan(Walker):
         self.entries[node.path] = Entry(fingerprint, node.context, type(holder.value), node.key, is_tensor)
 
     def _restored_by(self, node: Found) -> frozenset[str]:
+        """Return the attributes that an object loads itself. Only roots and nested samplers have any."""
         if node.holder is None:
             return self._roots[node.path].restored
         is_inner_sampler = node.context.component == "sampler" and isinstance(node.value, Sampler)
@@ -264,9 +271,10 @@ def _restored(owner: Any) -> frozenset[str]:
 
 
 def _attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
-    """The attributes that may be training state. Libraries manage their own private attributes and dicts."""
+    """Return the attributes that may be training state, without those that a library manages or that are caches."""
     usage = usage_of(type(owner))
     attributes: dict[str, Any] = {}
+    # Class attributes can hold state too. Those with `__get__` are methods and properties.
     for base in reversed(usage.user_classes):
         attributes |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
     attributes |= attributes_of(owner)
@@ -275,10 +283,12 @@ def _attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
     if isinstance(owner, Optimizer):
         names -= _OPTIMIZER_INTERNALS
     elif in_loader:
-        names -= usage.read_caches
+        names -= usage.read_caches  # assigned while reading, such as open files
     else:
-        names -= usage.outputs
-    names -= declared_transient(owner)
+        names -= usage.outputs  # assigned by forward() and never read, such as attention maps
+    names -= declared_transient(owner)  # listed by the user in `zrun_transient`
+
+    # A private name counts only if the user's methods mention it, and a dict only in an object of the user's class.
     return {
         name: attributes[name]
         for name in names

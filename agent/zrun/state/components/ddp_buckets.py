@@ -96,6 +96,7 @@ class BucketOrder:
 
         self._arrivals = {}
         self._counts = dict(counts)
+        # A static graph that was saved after its first pass has no order yet, so the hooks must still record it.
         if order is not None:
             self._order = list(order)
             self._remove_hooks()

@@ -99,7 +99,8 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
 def _create(path: StoragePath, text: bytes) -> bool:
     """Create the claim file, and return False if the store cannot rule out a concurrent creation.
 
-    A disk's error is retried once, because an attempt without its claim could save nothing.
+    A disk's error is retried once, because an attempt without its claim could save nothing. An existing claim, a full
+    disk and an object store's error are raised at once.
     """
     store = get_storage(path)
     try:

@@ -34,24 +34,36 @@ class Readiness(NamedTuple):
 class _RankReadings(NamedTuple):
     """What a rank brings to a meeting. The ranks take each maximum, so a flag ends up set if it is on any rank."""
 
+    # The state of its snapshots
     lent_newer: float
+    """A save still reads the slot of the newer snapshot. `lent_older` says the same of the other slot."""
     lent_older: float
     not_ready: float
+    """The rank is accumulating gradients, or its previous snapshot is still being sealed."""
     unsealed: float
+
+    # The pace of its training
     step_s: float
     trained_s: float
     steps_left: float
+
+    # What snapshots have cost it
     spent_s: float
     """The cost that is not in the total yet, without `setup_s`, the time for allocating."""
     setup_s: float
     slot: float
+    """The SlotState of the slot that is written next."""
     earlier_s: float
+    """What snapshots have cost the earlier trainings of this process."""
     mirror_wait_s: float
+    """How much longer the agents need to mirror the previous snapshot."""
     copy_s: float
     """Equals `spent_s` if that includes a snapshot, and is 0 otherwise."""
     overlapped_s: float
+    """If the previous snapshot was overlapped, the time until it was sealed."""
     torn: float
     bytes: float
+    """The size of the previous snapshot on the whole node, estimated from this rank's part."""
     negated_meeting_s: float
     """Negated to get the minimum: only the last rank to arrive has measured the previous meeting without waiting."""
 
@@ -103,7 +115,8 @@ class SnapshotExchange:
     def step_done(self) -> None:
         """Charge the time for which the device has idled since the last meeting.
 
-        A meeting lets the device run dry. It then idles for at most the lost lead, or the host's next step.
+        After a meeting, the device has no kernels queued, and must wait for the host. If the host was 30 ms ahead
+        before, and has now needed 20 ms to queue this step, the device has idled for at most 20 ms.
         """
         if self._lost_lead_s:
             self._uncharged_pauses_s += min(self._lost_lead_s, time.perf_counter() - self._continued_at)
@@ -137,7 +150,8 @@ class SnapshotExchange:
     ) -> Readiness:
         """Exchange the ranks' measurements, and return the worst of each. Collective.
 
-        `device_s` is the cost of an overlapped snapshot, as measured on the device. `last_step` is 0 if unknown.
+        `device_s` is the cost of an overlapped snapshot, as measured on the device. `last_step` is the step with which
+        the training will end, or 0 if that is unknown.
 
         A snapshot is charged at the next meeting at which all are ready. Say that it paused the slowest rank for 0.5 s,
         of which 0.2 s went into allocating (`setup_s`), and that its own meeting took 0.01 s. Its `cost_s` is then
@@ -187,6 +201,7 @@ class SnapshotExchange:
         return max(self._uncharged_pauses_s, device_delay_s) + snapshot.contended_s
 
     def _charge(self, worst: _RankReadings, previous: Snapshot | None, step: int) -> None:
+        """Add the previous meeting to the total. If all ranks are ready, add and reset their other costs too."""
         meeting_s = -worst.negated_meeting_s
         self._spent_s += meeting_s
         if not worst.not_ready:

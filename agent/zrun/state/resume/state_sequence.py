@@ -45,6 +45,7 @@ class StateSequence:
     """
 
     def __init__(self, context: RankContext) -> None:
+        # The script has checkpoints of its own, so by default zrun keeps only one, which it writes on a timer.
         self.settings = frugal(context.settings)
         self.saver = StateSaver(context, self)
         self.cache = Cache(context, self.saver)
@@ -58,7 +59,7 @@ class StateSequence:
         self._ranks: Consensus | None = None
 
     def open(self) -> Consensus:
-        """Find the newest state at the first call, which is collective. Return the ranks' exchange."""
+        """Return the Consensus through which the ranks agree. The first call is collective, and sets `newest`."""
         context = self._context
         if self._ranks is None:
             self._ranks = Consensus(context.rank, context.world_size)
@@ -69,6 +70,7 @@ class StateSequence:
             self.saver.open(TrainState(), context.rank, context.world_size, self.settings)
             self.cache.connect()
             newest = self.saver.checkpoints.preview() if context.attempt > 1 else None
+            # Ignore the newest state if any rank lacks it, or if the attempt that saved it has had its states rejected.
             is_usable = newest is not None and newest.run_state.get("attempt", 0) >= rejected_before()
             self.newest = None if self._ranks.on_any_rank(not is_usable) else newest
         return self._ranks
@@ -90,6 +92,7 @@ class StateSequence:
         # The first `open` has carried out any rollback, which must not be repeated.
         self.saver.open(TrainState(), rank, world_size, replace(self.settings, rollback_step=None))
         self.cache.connect()
+        # The error may have come when only some ranks had cleared `newest`. All must see the same.
         if self._ranks.on_any_rank(self.newest is None):
             self.newest = None
 

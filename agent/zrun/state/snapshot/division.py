@@ -34,6 +34,10 @@ class Division:
         return by_preference[min(by_preference)]
 
     def _preference(self, node: int, rank: int) -> tuple[bool, int]:
-        """The lowest is preferred. If nodes have unequal numbers of ranks, `home` only breaks the tie."""
+        """Return a sort key: a node that holds the rank in memory comes first, then the nearest after the rank's node.
+
+        With 4 nodes of 2 ranks, the `home` of rank 5 is node 2, so ties go to nodes 2, 3, 0 and 1, in that order.
+        If nodes have unequal numbers of ranks, `home` is only an estimate, which is enough to break ties.
+        """
         home = rank * self.nodes // self.world_size
         return rank not in self.writers[node], (node - home) % self.nodes

@@ -1,10 +1,11 @@
 """Returns each tensor to the kind of device that it was saved from.
 
-A state's values name the kind of the model's device, and the kind of each tensor that was elsewhere. They name no
-index, because a rank may get another GPU.
+Besides its tensors, a saved state has a dict of plain `values`. zrun adds a *record* of devices to it. For a model on a
+GPU, and a tensor named "counter" on the host, that is {"device/": "cuda", "device/counter": "cpu"}. Tensors that were
+with the model get no key. There is no device index, because a rank may get another GPU.
 
-The record says nothing about a tensor that was with the model if the model is now on another kind of device. Imported
-states and those up to zrun 0.5.0 have no record at all. Such a tensor goes where the script has its counterpart.
+The record cannot place a tensor that was with the model if the model is now on another kind of device. Imported states
+and those up to zrun 0.5.0 have no record at all. In both cases, the tensor goes where the script has its counterpart.
 """
 
 from collections.abc import Iterable
@@ -18,7 +19,6 @@ from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import Replication, Shard, is_sharded, make_shard
 
 PREFIX: Final = "device/"
-"""In a state's values, a tensor's name follows it. By itself, it is the key for the model."""
 HOST: Final = torch.device("cpu")
 
 _destinations: Final[Any] = WeakIdKeyDictionary()
@@ -26,7 +26,7 @@ _destinations: Final[Any] = WeakIdKeyDictionary()
 
 
 def record(shards: Iterable[Shard], model_device: torch.device) -> dict[str, str]:
-    """Return the values that say where the shards are, such as {"device/": "cuda", "device/NAME": "cpu"}."""
+    """Return the record of where the shards are, to be added to the state's values."""
     kinds = {PREFIX: model_device.type}
     for shard in shards:
         device = shard.local.device
@@ -61,6 +61,8 @@ def find_device(
     # Either there is no record, or the tensor was with its anchor, which is now on another kind of device.
     if kind is None or kind == _saved_kind(source, anchor_name):
         return None
+
+    # The tensor was apart from its anchor, and returns to its own kind of device, if this machine has one.
     if kind == source.model_device.type:
         return source.model_device
     backend = getattr(torch, kind, None)
@@ -68,6 +70,7 @@ def find_device(
 
 
 def _saved_kind(source: CheckpointReader, name: str) -> str | None:
+    """Return the kind of device that a tensor was on. Without a key of its own, it was with the model."""
     kind: str | None = source.values.get(PREFIX + name, source.values.get(PREFIX))
     return kind
 

@@ -70,7 +70,7 @@ _PEER_CODE: Final = ("/multiprocessing/", "/torch/distributed/", f"{Path(__file_
 _DROPPED_ANSWER: Final = ExceptionFacts(
     frozenset(), None, HTTPStatus.SERVICE_UNAVAILABLE, names_file=False, raised_in=""
 )
-"""fsspec turns some failed requests into "no such file" (failed_requests.py). This stands for the lost cause."""
+"""An HTTP 503 that is added to a chain if fsspec has turned a failed request into "no such file" without a cause."""
 
 
 def find_outage(errors: Sequence[BaseException]) -> Outage | None:

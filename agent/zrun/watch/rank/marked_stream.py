@@ -13,6 +13,7 @@ from zrun.formats.logs.marks import LONGEST
 from zrun.formats.logs.spools import slot_path
 
 _NOTHING_UNREAD: Final = bytes(4)
+"""A C int of 0, which is what the FIONREAD ioctl returns for an empty pipe."""
 
 
 class MarkedStream:
@@ -36,11 +37,14 @@ class MarkedStream:
 
     @classmethod
     def open(cls, descriptor: int, inlet: Path) -> "MarkedStream":
-        """Follow `descriptor`, which has just been connected to `inlet` or to its spool."""
+        """Return the stream for `descriptor`, which has just been connected to the shim.
+
+        `inlet` is the path of the channel. If the descriptor leads directly to the spool file instead, it gets no slot.
+        """
         slot = None
         with suppress(OSError, ValueError), slot_path(inlet.resolve()).open("r+b") as file:
             if os.path.samestat(os.fstat(descriptor), inlet.stat()):
-                slot = mmap.mmap(file.fileno(), LONGEST)
+                slot = mmap.mmap(file.fileno(), LONGEST)  # the size of the longest marker
         return cls(descriptor, identify_file(descriptor), slot)
 
     def without_slot(self) -> "MarkedStream":
@@ -60,7 +64,8 @@ class MarkedStream:
             status = os.fstat(self.descriptor)
             if (status.st_dev, status.st_ino) != self.identity:
                 return False
-            # A marker that directly follows output also gives those lines their time.
+            # If the script has printed since the last marker, this one must go into the channel, because the
+            # printed lines take their time from the marker that follows them.
             is_quiet = status.st_mtime_ns == self._written_at
             if self._slot is not None and is_quiet and self._is_empty():
                 self._slot[:] = marker.ljust(LONGEST)

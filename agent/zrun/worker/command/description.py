@@ -14,11 +14,17 @@ class CommandDescription(NamedTuple):
     context: str
     """The settings that the command's launches inherit: a CommandContext, as JSON."""
     is_typed: bool
-    """The user has typed the command after `zrun`."""
+    """The user has typed the command after `zrun`, rather than written it in a job file."""
     user_variables: dict[str, str] | None
-    """If the command runs once per node, as in `zrun python sweep.py`: the user's own values of RANK and the like."""
+    """The values that RANK and the launcher's other variables had in the user's own environment.
+
+    None unless the command runs once per node, as in `zrun python sweep.py`.
+    """
     is_program: bool
-    """The command runs once per node, or is a job file's `run` that is no Python script or module."""
+    """Any Python process below the command may call a launcher, and so must load zrun's hooks.
+
+    That holds for a command that runs once per node, and for a job file's `run` that is no Python script or module.
+    """
     seed_variables: list[str]
     """The names of the variables that zrun has set to seed the command."""
 
@@ -28,7 +34,7 @@ class CommandDescription(NamedTuple):
 
 
 def read_description() -> CommandDescription | None:
-    """Return the description, or None if the job's size leaves no room for a launcher."""
+    """Return the description, or None if this is an ordinary rank, whose launches zrun does not take over."""
     fields = json.loads(env.get(env.COMMAND) or "{}")
     if not fields:
         return None

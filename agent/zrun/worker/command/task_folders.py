@@ -1,8 +1,11 @@
 """Records the files and folders that a task of srun creates before it starts again.
 
-Tasks that join into one job run their script a second time (tasks.py), and it may refuse what its first start has left.
-So the job gets a list of those paths, and treats them as its earlier output (restart/script_saves/earlier_output).
-ZRUN_TASK_FOLDERS names that list in a rank, until the script has come as far as its first start.
+When srun's tasks join into one job, each runs its script a second time (tasks.py). A script that demands a new output
+folder would then fail, because its first start has created that folder.
+
+So the first start records what it creates, and `hand_over` writes the list to a file, which ZRUN_TASK_FOLDERS names.
+Until the second start reaches its process group, restart/script_saves/earlier_output treats those paths like the output
+of an earlier attempt.
 """
 
 import json
@@ -15,8 +18,9 @@ from zrun.core import env
 from zrun.core.hooks.patches import Patches
 
 _MOST: Final = 10_000
-"""The most paths that are looked at, because a task that joins no group keeps the hook for good."""
+"""Limits the record, because a task that never creates a process group goes on recording until it exits."""
 _was_new: Final[dict[str, bool]] = {}
+"""For each path that the script has tried to create, whether it was missing before the first try."""
 
 
 def record(hooks: Patches) -> None:
@@ -25,6 +29,10 @@ def record(hooks: Patches) -> None:
 
 
 def _note(event: str, arguments: tuple[Any, ...]) -> None:
+    """Handle one of Python's audit events, which come before the operation.
+
+    They are `open` with (path, mode, flags), `os.mkdir` with (path, ...), and `os.rename` with (source, target, ...).
+    """
     if len(_was_new) >= _MOST or (event == "open" and not arguments[2] & os.O_CREAT):
         return
 
@@ -36,7 +44,10 @@ def _note(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def hand_over(private_folder: Path) -> dict[str, str]:
-    """Return the variables for the rank. Never raises, because the other tasks are starting again."""
+    """Write the list of new paths, except zrun's own, and return the environment variable that names it.
+
+    A failed write is ignored, because the other tasks are already starting again and need this one.
+    """
     places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
     zruns_folders = tuple(f"{os.path.realpath(place)}/" for place in (str(private_folder), *places))
     file = private_folder / f"folders-{os.getpid()}.json"

@@ -75,6 +75,7 @@ class Progress:
 
 
 def format_speed(rate: float) -> str:
+    # Round to three digits, and format again so that 1234 becomes 1230 and not 1.23e+03.
     return f"{float(f'{rate:.3g}'):g} steps/s" if rate >= 1 else f"{format_duration(1 / rate)} per step"
 
 

@@ -40,6 +40,7 @@ def profiles_router(cluster: Cluster) -> APIRouter:
         node = _node_of(cluster, record, body.rank)
         name = f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"
         into = str(record.folder.root / "profiles" / name)
+        # The message that asks an agent for stacks also carries requests for profiles.
         cluster.links[node].send(Stacks(record.id, into, ProfileRequest(name, body.rank, body.steps)))
 
         record.profiles[name] = Profile(name, body.rank, node, "asked")

@@ -16,10 +16,16 @@ job instead of once per node.
 
 After a restart, the coordinator calls `restore` and `replay` for the journal's contents, then `rebuilt`, then `begin`.
 
-The inherited members are `table` (each node's latest report), `book` (each node's order), `links` (the connections),
-`live` (the unfinished jobs) and `shares` (the jobs that may use each node). `silence` is a clock that leaves out this
-process's own stalls. Of a job, `offers` are the nodes allocated to it, and `journaled` sums up the events that its
-machine has seen. A *row* is one rank's heartbeat in a report.
+`Cluster` inherits these members:
+
+    table     each node's latest report, with one *row* for each rank's heartbeat
+    book      each node's order
+    links     the connections to the agents
+    live      the unfinished jobs
+    shares    the jobs that may use each node; the inverse is `job.offers`, the nodes allocated to a job
+    silence   a clock that leaves out this process's own stalls
+
+`job.journaled` sums up the events that the job's machine has seen, so that none is emitted twice.
 """
 
 import contextlib
@@ -102,7 +108,7 @@ class Cluster(ClusterState):
         number, at, wall = saved_state.opened
         entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
         job = self.environments.open(entry, self.file_writer, self.table, self.clock, saved_state)
-        job.restored_n = job.decided = n
+        job.restored_n = job.decided = n  # `decided` is the newest event that the job's machine has handled
         self.jobs[job.id] = job
         self.update_live(job)
 
@@ -220,6 +226,7 @@ class Cluster(ClusterState):
         """Journal the current progress before a node's rows are lost; it is otherwise journaled only periodically."""
         attempt = job.state.current
         now = self.clock.now()
+        # An attempt is `down` once its processes are gone. Scans of a large attempt's rows are rate-limited.
         if attempt is None or attempt.down or not job.journaled.may_scan_rows(len(attempt.nodes), now):
             return
 
@@ -232,13 +239,7 @@ class Cluster(ClusterState):
     def _node_to_inspect(self, name: str, node_entry: NodeEntry) -> NodeEntry | None:
         """Return the node whose report may give job `name` a new event, or None if there is no need to look.
 
-        `node_entry` has just sent a heartbeat. For attempt 2, the job's `journaled` shows which event is missing:
-
-            a failure, and `rolled` is not 2   a roll call, which may explain the failure   the failed node
-            `started` is not 2                 the attempt's first step                     `node_entry`
-            `verified_at` is long ago          its progress                                 `node_entry`
-
-        A roll call compares the collectives that the ranks have reached, so newer heartbeats may change its result.
+        `node_entry` is the node that has just sent a heartbeat.
         """
         job = self.live.get(name)
         if job is None or job.state.current is None:
@@ -247,12 +248,15 @@ class Cluster(ClusterState):
         journaled = job.journaled
         now = self.clock.now()
 
+        # After a failure, a *roll call* compares the collectives that the ranks have reached. Until one has explained
+        # this attempt's failure (`rolled`), newer heartbeats may change its result, so look at the failed node again.
         if journaled.rolled != attempt.number:
             for node, attempt_number in journaled.failures:
                 # Skip nodes lost since: processing their last report again would bring them back.
                 if attempt_number == attempt.number and node in journaled.heard:
                     return self.table.nodes.get(node)
 
+        # Otherwise, look only if the attempt's first step is not journaled yet, or its journaled progress is old.
         is_due = journaled.started != attempt.number or now - journaled.verified_at >= VERIFY_EVERY_S
         if is_due and journaled.may_scan_rows(len(attempt.assignments), now):
             return node_entry
@@ -361,6 +365,7 @@ class Cluster(ClusterState):
         heard = job.journaled.heard.get(node)
         if heard is not None:
             node_entry = self.table.nodes.get(node)
+            # `closed` says why no job at all may start on the node, and is empty if jobs may.
             why = self.closed(node_entry) if node_entry is not None else ""
             self.emit(job.id, gone_event(node_entry, node, heard.boot, why or "another job needs it"))
 

@@ -88,6 +88,7 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
         for event in derive_events(job.id, job.journaled, table.nodes[assignment.node], table, assigned, now):
             cluster.emit(job.id, event)
 
+    # Drop the orders for disconnected nodes, whose agents may never return to confirm them.
     for assignment in attempt.assignments:
         if job.state.over and assignment.node not in cluster.links:
             cluster.book.withdraw(assignment.node, job.id)  # a node that still has the job will report it

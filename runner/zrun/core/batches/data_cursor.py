@@ -37,3 +37,4 @@ class DataCursor(TypedDict, total=False):
     """The position of the next batch in its epoch, from 0."""
     dataloader: DataLoaderFacts
     skip: list[str]
+    """The batches that are left out as bad data."""

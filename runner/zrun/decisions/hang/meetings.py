@@ -33,7 +33,7 @@ _SETTLED_S: Final = 5.0
 def consider_meetings(
     diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis:
-    """Take the ranks in a meeting off the suspects, unless they are at odds with other ranks."""
+    """Return a proved mismatch if there is one. Otherwise, move the blame from ranks in a meeting to absent ranks."""
     in_meeting = [observed for observed in live_ranks if observed.row.meeting]
     if not in_meeting:
         return diagnosis
@@ -41,6 +41,8 @@ def consider_meetings(
         proof = _prove_different_meetings(live_ranks, positions) or _prove_skipped_collective(live_ranks, positions)
         if proof is not None:
             return proof
+
+    # The diagnosis stands if no rank is absent, or if it blames only absent ranks anyway.
     if len(in_meeting) == len(live_ranks) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
         return diagnosis
 
@@ -97,6 +99,7 @@ def _prove_skipped_collective(
     in_meeting = [
         observed for observed in live_ranks if positions[observed.rank].channel and not observed.device_stalled
     ]
+    # Without a record of every rank's collectives, nothing shows that one was skipped.
     if not in_meeting or not all(observed.recorded for observed in live_ranks):
         return None
     reached = _find_least_sequences(in_meeting)
@@ -104,6 +107,7 @@ def _prove_skipped_collective(
         (observed.row.step for observed in in_meeting if observed.own_phase == AFTER_TRAINING), default=None
     )
 
+    # If a rank went to the meeting after collective 16 of a group, a rank that waits in number 17 is ahead.
     ahead = []
     for observed in live_ranks:
         awaited = _find_awaited(observed, positions[observed.rank], last_step)
@@ -136,14 +140,16 @@ def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: 
     if observed.row.meeting or not observed.standings:
         return None
     newest = observed.standings[-1]
+    # A send or a receive involves only one peer, which need not be in the meeting.
     if not newest.inside or newest.op in POINT_TO_POINT:
         return None
-    if position.collective_in_background:  # as that of an asynchronous save
+    if position.collective_in_background:  # it does not hold up the rank, as with an asynchronous save
         return None
-    if newest.on_device:
+    if newest.on_device:  # the GPU itself is waiting in it
         return newest
 
-    # A rank need not wait for an asynchronous collective, such as DDP's. That counts only after `last_step`.
+    # On the host, an asynchronous collective such as DDP's proves nothing, because the rank may not be waiting for it.
+    # The exception is a rank that trains beyond `last_step`: it needs the other ranks to complete that step.
     trains_on = last_step is not None and observed.row.step > last_step and RowFlag.IN_LOADER not in observed.row.flags
     return newest if newest.blocking or trains_on else None
 

@@ -69,7 +69,7 @@ class EventContext:
         previous_incident = self.job.open_incident
         number = len(self.job.incidents) + 1
         if previous_incident is not None:
-            how = "stalled" if suspicion else "also failed"  # perhaps after steps that no report has shown yet
+            how = "stalled" if suspicion else "also failed"
             self.close_incident(f"attempt {self.job.attempt} {how}: see incident {number}")
         incident = Incident(number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
         self.job.incidents.append(incident)

@@ -66,7 +66,8 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
         return
 
     if event.attempt > context.job.launched_after:
-        # This launch now has a checkpoint to resume from.
+        # The checkpoint is from the latest launch. Restarts must now resume from it, and not repeat that launch's
+        # request to start afresh or from an older step.
         context.job.resume = "auto"
         context.job.fresh = False
         context.job.rollback_step = None

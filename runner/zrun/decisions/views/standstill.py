@@ -112,7 +112,8 @@ class StandstillWatch:
         if is_running and no_progress_since is not None:
             # Only the part of the standstill since the job entered RUNNING counts.
             spans[job.attempt] = Span(max(no_progress_since, job.stage_since), now)
-        elif is_running or has_new_step:  # ranks that are being ended show progress without recovering
+        elif is_running or has_new_step:
+            # The attempt has recovered. Outside RUNNING only a new step shows that, since ending ranks also move.
             spans.pop(job.attempt, None)
         self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, spans)
 

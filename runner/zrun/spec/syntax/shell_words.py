@@ -20,13 +20,21 @@ _QUOTING: Final = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
 """Text in single quotes, text in double quotes, or one escaped character."""
 _QUOTED: Final = re.compile(_QUOTING, re.DOTALL)
 _TOKEN: Final = re.compile(
-    r"(?P<space>[ \t\r]+|\\[ \t\r]*(?:\n|\Z))|(?P<newline>\n)|(?P<comment>#[^\n]*)"
-    rf"""|(?P<word>(?:{_QUOTING}|[^ \t\r\n'"\\]+)+)|(?P<unclosed>.)""",
+    r"(?P<space>[ \t\r]+|\\[ \t\r]*(?:\n|\Z))"  # blanks, or a backslash that continues the line
+    r"|(?P<newline>\n)"
+    r"|(?P<comment>#[^\n]*)"
+    rf"""|(?P<word>(?:{_QUOTING}|[^ \t\r\n'"\\]+)+)"""  # quoted and bare text, as in --name="a b"
+    r"|(?P<unclosed>.)",  # a quote without its partner
     re.DOTALL,
 )
 _EXPANSION: Final = re.compile(r"\$(?:[A-Za-z_]\w*|\{[^}]*\}?|\()|`|^~(?:/.*)?$")
 """What a shell would expand: a variable, a command substitution or a leading tilde."""
-_OPERATOR: Final = re.compile(r"^\d*[<>]|^[|&;]|[|&;]$|&&|\|\||\|tee$|>&\d|>[\w./-]*\.(?:log|txt|out|err)$")
+_OPERATOR: Final = re.compile(
+    r"^\d*[<>]"  # a word that starts with a redirection, as in 2>errors
+    r"|^[|&;]|[|&;]$"  # a pipe or a separator at either end of the word
+    r"|&&|\|\||\|tee$|>&\d"  # &&, ||, |tee or >&1, even without a space before it
+    r"|>[\w./-]*\.(?:log|txt|out|err)$"  # a redirection to a log, as in train.py>out.log
+)
 """A shell's redirection, pipe or separator. Within a word, as in `--filter=len>5`, such a character is usually data."""
 _SPECIAL_TOKEN: Final = re.compile(r"<[^<>]+>")
 """A tokenizer's special token, such as `<eos>`, which only looks like a redirection."""
@@ -72,6 +80,7 @@ def split(text: str, variables: Variables | None = None) -> list[str]:
 
 def _follows_cd(words: list[str]) -> bool:
     """Whether the words so far are only `cd DIR`, perhaps several joined by `&&`."""
+    # In `cd a && cd b`, the words 0 and 3 are "cd", and word 2 is "&&".
     return len(words) % 3 == 2 and set(words[::3]) == {"cd"} and set(words[2::3]) <= {"&&"}
 
 
@@ -133,9 +142,9 @@ def unfold(value: str, source: str) -> str:
             continue
         end = start + len(line)
         if value[end : end + 1] == " " and ("#" in line or line.endswith("\\")):
+            # The `#` or the backslash may be quoted. To find out, tokenize the text so far with the break put back.
             tokens = list(_TOKEN.finditer(value[:end] + "\n"))
             kinds = [token.lastgroup for token in tokens]
-            # The trial break matters if it is outside quotes, and a backslash has swallowed it or it ends a comment.
             if "unclosed" not in kinds and (kinds[-1] != "newline" or kinds[-2] == "comment"):
                 value = f"{value[:end]}\n{value[end:]}"
     return value

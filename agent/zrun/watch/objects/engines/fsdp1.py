@@ -60,6 +60,7 @@ class Fsdp1Adapter(EngineAdapter):
         by_attribute = {}
         for info, parameter in zip(flat._param_infos, self._originals(), strict=True):
             if flat._params is None:
+                # The script freezes the flat parameter, but zrun saves the placeholders' flags.
                 parameter.requires_grad = flat.requires_grad
             by_attribute[info.module, info.param_name] = parameter
             yield info.module, info.param_name, parameter
@@ -68,12 +69,16 @@ class Fsdp1Adapter(EngineAdapter):
             yield tied.module, tied.param_name, by_attribute[tied.prim_module, tied.prim_param_name]
 
     def weights(self) -> Iterator[Partition]:
-        """Yield this rank's shards: the flat parameter, or with `use_orig_params` each original's view of it."""
+        """Yield this rank's shards: the flat parameter, or with `use_orig_params` each original's view of it.
+
+        With `use_orig_params` and NO_SHARD there are none, because each original is whole.
+        """
         flat = self._flat
         if flat is None:
             return
 
-        # For each original, FSDP notes which range of it, if any, lies in this rank's slice.
+        # For each original, FSDP notes which range of it, if any, lies in this rank's slice. Say that two ranks share
+        # parameters of 6 and 4 elements. Rank 1 then has the (start, length, offset) of (5, 1, 0) and (0, 4, 1).
         layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
         segments = []
         for parameter, shape, shard, strides in layout:
@@ -103,8 +108,11 @@ class Fsdp1Adapter(EngineAdapter):
             yield from ((buffer, dtype) for buffer in self.engine.buffers() if buffer.is_floating_point())
 
     def _stale_parameters(self) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
-        # For mixed precision, Accelerate casts only the flat parameter. The originals keep the old memory until a
-        # forward pass writes them back and makes them views again.
+        """Yield each original whose dtype differs from that of this rank's slice, with the slice's dtype.
+
+        For mixed precision, Accelerate casts only the flat parameter. The originals keep the old memory until a
+        forward pass writes them back and makes them views again.
+        """
         flat = self._flat
         if flat is None:
             return
@@ -112,6 +120,7 @@ class Fsdp1Adapter(EngineAdapter):
         yield from ((parameter, dtype) for parameter in flat._params or () if parameter.dtype != dtype)
 
     def apply_casts(self) -> None:
+        """Update the stale originals now, as the next forward pass would."""
         if any(self._stale_parameters()):
             self._handle._writeback_orig_params()
             self._handle._use_sharded_views()
@@ -122,6 +131,7 @@ class Fsdp1Adapter(EngineAdapter):
         if flat is None:
             return
         if flat._params is None:
+            # The load has restored this flag on the placeholders, but FSDP reads it from the flat parameter.
             flat.requires_grad = self._originals()[0].requires_grad
         # After an evaluation, FSDP would reuse the weights that it gathered before the load.
         if hasattr(flat, "_full_param_padded") and not handle.needs_unshard():

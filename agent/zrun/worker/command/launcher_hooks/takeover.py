@@ -45,7 +45,8 @@ def run_and_exit(launch: Launch, variables: dict[str, str] | None = None) -> Non
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
-    # For example, a torchrun command line that zrun cannot read is offered again once torchrun has parsed it.
+    # Keep the hooks active if this launch will get a second chance. For example, a torchrun command line that zrun
+    # cannot read is offered again once torchrun has parsed it.
     if not launch.is_offered_again:
         declined_launches.append(launch)
 

@@ -94,32 +94,37 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     sample_decision = decide_for_samples(job, incident)
     quarantine = sample_decision or decide_quarantine(job, attempt, verdict)
 
-    # Rules 1 and 2.
+    # Rule 1: leaving out data has not helped.
     if quarantine is not None and quarantine.lift:
         return _blame_code_after_skip(job, quarantine, history)
 
+    # Rule 2: an unreadable sample is left out once it has enough strikes. Until then, the job is retried.
     if sample_decision is not None:
         return Blame(Culprit.BAD_DATA, sample_decision.reason, sample_decision.hint, sample_decision)
     if quarantine is None and awaits_next_strike(job, incident):
         return Blame(Culprit.UNDECIDED)
 
-    # Rules 3 to 5.
+    # Rule 3: the error returns in each epoch.
     if recurs_in_each_epoch(history):
         return _blame_place_in_epoch(history)
 
+    # Rule 4: several ranks had it on different data.
     in_this_step = [occurrence for occurrence in history if occurrence.step == history[-1].step]
     if blame := _judge_several_ranks(job, in_this_step):
         return blame
 
+    # Rule 5: the same batch has failed again.
     if quarantine is not None:
         return _judge_first_step(job, in_this_step) or Blame(
             Culprit.BAD_DATA, quarantine.reason, quarantine.hint, quarantine
         )
 
-    # Rules 6 to 8.
+    # Rule 6: a GPU reports its errors late. One retry synchronizes the suspect steps to find the batch, and a further
+    # one shows whether that batch fails again.
     if steps_to_synchronize(job, verdict.failure) or is_newly_located(job, attempt, verdict.failure):
         return Blame(Culprit.UNDECIDED)
 
+    # Rule 7: another attempt would fail in the same way.
     if reason := describe_start_error(job, attempt, incident, verdict) or reason_not_to_start_over(job, incident):
         return Blame(Culprit.BUG, reason)
     if _has_repeated_without_progress(job, attempt, incident, verdict):
@@ -147,6 +152,7 @@ def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occ
     """Blame a bug (rule 1), and refer to the incident for which the data was left out."""
     blame = Blame(Culprit.BUG, data.reason, data.hint, data)
     for occurrence in history:
+        # `poison_attempt` is the attempt after which the data was left out.
         if occurrence.attempt.number == job.spent.poison_attempt:
             return replace(blame, first_incident=occurrence.incident.number)
     return blame
@@ -199,6 +205,7 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
 def _is_independent_of_data(occurrence: Occurrence) -> bool:
     """Return whether several ranks had this error on different data, and the script's code can be its cause."""
     failure = occurrence.failure
+    # A device error counts only if it is known to come from this step's kernels.
     is_located_on_device = failure.code == ErrorCode.DEVICE_ERROR and failure.batch_is_suspect
     may_be_bug = is_script_exception(occurrence) or is_located_on_device
     return may_be_bug and occurrence.step > 0 and occurrence.is_on_different_data
