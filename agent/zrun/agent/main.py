@@ -344,7 +344,8 @@ class Agent:
         if self._shutdown_deadline is None or self._gave_up_on_coordinator:
             return
         left_s = self._shutdown_deadline - now
-        if now - max(self._term_at, self._connected_at) >= min(COORDINATOR_WAIT_S, left_s / 4):
+        waited_s = now - max(self._term_at, self._connected_at)
+        if waited_s >= min(COORDINATOR_WAIT_S, left_s / 4):
             self._gave_up_on_coordinator = True
             for job in self._jobs.values():
                 job.feed(e.GracefulShutdown(left_s, "the node is shutting down and the coordinator is unreachable"))

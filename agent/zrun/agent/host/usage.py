@@ -75,7 +75,7 @@ class _Process:
     address_space_limit: int
     """0 if there is none."""
     mapped: mappings.Mappings = field(default_factory=mappings.Mappings)
-    zruns: int = 0
+    zrun_address_space: int = 0
     """The part of its address space that holds zrun's snapshots and staging buffers."""
 
 
@@ -175,7 +175,7 @@ class UsageMeter:
 
         nearest = min(group, key=lambda process: process.address_space_limit - process.address_space)
         room = nearest.address_space_limit - nearest.address_space
-        used = nearest.address_space - nearest.zruns
+        used = nearest.address_space - nearest.zrun_address_space
         yield Reading(Resource.ADDRESS_SPACE, used, room, nearest.address_space_limit, "ulimit -v", holder)
 
         used = max(process.mapped.number for process in group)
@@ -191,7 +191,7 @@ def _read_family(rank: LiveRank, rank_pids: set[int]) -> list[_Process]:
     main.mapped = mappings.summarize(mappings.read_maps(rank.pid))
     main.private = max(0, main.private - rank.staged_bytes)
     main.shared = max(0, main.shared - main.mapped.snapshots)
-    main.zruns = main.mapped.snapshots + rank.staged_bytes
+    main.zrun_address_space = main.mapped.snapshots + rank.staged_bytes
     children = (_read_process(rank.rank, pid, is_rank=False) for pid in descendants(rank.pid, rank_pids))
     return [main, *filter(None, children)]
 

@@ -59,7 +59,8 @@ class LoopSaver(Saver, DiskPolicy):
         """All ranks are at the top of the step loop."""
         self._snapshot_delay: EverySeconds | None = None
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
-        self._start_time_and_step = time.monotonic(), self._training.step
+        self._started_at = time.monotonic()
+        self._start_step = self._training.step
 
         self._script_saves = ScriptSaves(rank, tracker, self._ranks.broadcast_from_rank_zero)
         self._owes_snapshot = False
@@ -69,7 +70,8 @@ class LoopSaver(Saver, DiskPolicy):
         """Join the Training's savers, after the StateSaver has adopted or restored the components. Collective."""
         sequence = self._sequence
         self._training_id = training
-        self._start_time_and_step = time.monotonic(), self._training.step
+        self._started_at = time.monotonic()
+        self._start_step = self._training.step
         sequence.cache.training_begins(components, sequence.settings.keep_last)
         self._saver.start_snapshots(None)
         self._saver.policy = self
@@ -116,8 +118,7 @@ class LoopSaver(Saver, DiskPolicy):
     def arrive(self, *, can_save: bool) -> None:
         """Agree on whether this step can be saved, and prepare the values that describe its state. Collective."""
         self._has_arrived = not self._ranks.on_any_rank(not can_save)
-        began_at, first_step = self._start_time_and_step
-        step_s = (time.monotonic() - began_at) / max(1, self._training.step - first_step)
+        step_s = (time.monotonic() - self._started_at) / max(1, self._training.step - self._start_step)
         self._sequence.values = {
             "training": self._training_id,
             "attempt": self._rank.attempt,

@@ -52,9 +52,11 @@ class Header:
 
         The outermost header may draw random numbers, because it runs right after the same set-up both times.
         """
-        if not is_outermost and (draws := set(filter(DRAWS.fullmatch, self.calls))):
+        if is_outermost:
+            return None
+        if draws := set(filter(DRAWS.fullmatch, self.calls)):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
-        if not is_outermost and self.shuffling:
+        if self.shuffling:
             return f"draws random numbers in {min(self.shuffling)}(); assign them to a variable first"
         return None
 
@@ -83,7 +85,7 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         if "len" in names:
             names.add("__len__")
         for function in find_functions(names - followed, texts):
-            inside = _evaluated_once(function)
+            inside = _evaluated_again(function)
             variables |= _variables_in(inside) - _local_names(function)
             nodes += inside
         followed |= names
@@ -122,7 +124,7 @@ def _suspended_generators(header: ast.expr, texts: Mapping[str, str]) -> list[as
     return generators if calls.isdisjoint({"list", "sorted", "tuple"}) else []
 
 
-def _evaluated_once(function: ast.FunctionDef) -> list[ast.AST]:
+def _evaluated_again(function: ast.FunctionDef) -> list[ast.AST]:
     """Return the nodes of a function whose values a resume would compute again.
 
     An ordinary function is called again, so all of it counts. A generator gets its variables restored instead, and

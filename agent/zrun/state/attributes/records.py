@@ -78,7 +78,8 @@ class Serializer:
         if form != "tensors" and is_late:
             raise CheckpointError(f"{label} is created after the first step")
         for name, tensor in tensors.items():
-            if not (dtype_name(tensor.dtype, name) and (is_dense(tensor) or is_sharded(tensor))):
+            dtype_name(tensor.dtype, name)  # raises if a checkpoint cannot hold this dtype
+            if not (is_dense(tensor) or is_sharded(tensor)):
                 raise CheckpointError(f"{name} is not a dense tensor")
         return {form: content}, list(tensors.values())
 

@@ -48,7 +48,7 @@ class _RankReadings(NamedTuple):
     steps_left: float
 
     # What snapshots have cost it
-    spent_s: float
+    uncharged_s: float
     """The cost that is not in the total yet, without `setup_s`, the time for allocating."""
     setup_s: float
     slot: float
@@ -57,8 +57,8 @@ class _RankReadings(NamedTuple):
     """What snapshots have cost the earlier trainings of this process."""
     mirror_wait_s: float
     """How much longer the agents need to mirror the previous snapshot."""
-    copy_s: float
-    """Equals `spent_s` if that includes a snapshot, and is 0 otherwise."""
+    snapshot_s: float
+    """Equals `uncharged_s` if that includes a snapshot, and is 0 otherwise."""
     overlapped_s: float
     """If the previous snapshot was overlapped, the time until it was sealed."""
     torn: float
@@ -96,7 +96,7 @@ class SnapshotExchange:
         self._continued_at = self._began_at
         """The end of the last meeting or pause."""
         self._steps_timed_from = self._began_at
-        self._last_step = resumed
+        self._timed_from_step = resumed
         self._step_s = 1e-6
 
         # Measured on this rank
@@ -161,8 +161,8 @@ class SnapshotExchange:
         is_sealing = snapshots.sealing
         previous = snapshots.pending
         lent_newer, lent_older = snapshots.lent()
-        if step > self._last_step:
-            self._step_s = (started - self._steps_timed_from) / (step - self._last_step)
+        if step > self._timed_from_step:
+            self._step_s = (started - self._steps_timed_from) / (step - self._timed_from_step)
 
         new_snapshot = previous if previous is not self._last_charged else None
         new_cost_s = self._uncharged_pauses_s if new_snapshot is None else self._cost_of(new_snapshot, device_s)
@@ -176,12 +176,12 @@ class SnapshotExchange:
             step_s=self._step_s,
             trained_s=started - self._began_at,
             steps_left=max(0, last_step - step),
-            spent_s=new_cost_s - setup_s,
+            uncharged_s=new_cost_s - setup_s,
             setup_s=setup_s,
             slot=int(slot),
             earlier_s=self._earlier_s,
             mirror_wait_s=mirror_wait_s,
-            copy_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
+            snapshot_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
             overlapped_s=previous.overlapped_s if previous is not None else 0.0,
             torn=previous is not None and previous.torn,
             bytes=previous.bytes * self._node_ranks if previous is not None else 0,
@@ -205,13 +205,13 @@ class SnapshotExchange:
         meeting_s = -worst.negated_meeting_s
         self._spent_s += meeting_s
         if not worst.not_ready:
-            self._spent_s += worst.spent_s
+            self._spent_s += worst.uncharged_s
             self._setup_s += worst.setup_s
-            if worst.copy_s:
-                self._last_snapshot_s = worst.copy_s + meeting_s
+            if worst.snapshot_s:
+                self._last_snapshot_s = worst.snapshot_s + meeting_s
             self._uncharged_pauses_s = 0.0
             self._last_charged = previous
-            self._last_step = step
+            self._timed_from_step = step
             self._steps_timed_from = self._continued_at
         self._spending.total_s = self._earlier_s + self._spent_s + self._setup_s
 

@@ -9,7 +9,7 @@ The functions at the end *reject* the states of earlier attempts, as when one is
 
 from collections.abc import Callable
 from dataclasses import replace
-from enum import Enum
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,8 +33,9 @@ _REJECTED: Final = "state-rejected"
 class Use(Enum):
     """Whether a training can take the sequence."""
 
-    FREE = "yes"
-    TAKEN = "not while another one trains, after it has stopped, or after a captured loop"
+    FREE = auto()
+    TAKEN = auto()
+    """Another training is running or was stopped, or a captured loop has used the sequence."""
 
 
 class StateSequence:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 
-_MOST: Final = 10_000
+_MAX_PATHS: Final = 10_000
 """Limits the record, because a task that never creates a process group goes on recording until it exits."""
 _was_new: Final[dict[str, bool]] = {}
 """For each path that the script has tried to create, whether it was missing before the first try."""
@@ -25,15 +25,15 @@ _was_new: Final[dict[str, bool]] = {}
 
 def record(hooks: Patches) -> None:
     """Begin to record the paths that this process creates."""
-    hooks.listen(_note)
+    hooks.listen(_on_file_event)
 
 
-def _note(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Handle one of Python's audit events, which come before the operation.
 
     They are `open` with (path, mode, flags), `os.mkdir` with (path, ...), and `os.rename` with (source, target, ...).
     """
-    if len(_was_new) >= _MOST or (event == "open" and not arguments[2] & os.O_CREAT):
+    if len(_was_new) >= _MAX_PATHS or (event == "open" and not arguments[2] & os.O_CREAT):
         return
 
     name = arguments[1] if event == "os.rename" else arguments[0]

@@ -111,8 +111,7 @@ def _prove_skipped_collective(
     ahead = []
     for observed in live_ranks:
         awaited = _find_awaited(observed, positions[observed.rank], last_step)
-        # The default makes this false for a group in which no rank of the meeting has a known position.
-        if awaited is not None and awaited.sequence > reached.get(awaited.group, awaited.sequence):
+        if awaited is not None and awaited.group in reached and awaited.sequence > reached[awaited.group]:
             ahead.append(observed)
     if not ahead:
         return None

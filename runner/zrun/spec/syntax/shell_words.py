@@ -145,7 +145,10 @@ def unfold(value: str, source: str) -> str:
             # The `#` or the backslash may be quoted. To find out, tokenize the text so far with the break put back.
             tokens = list(_TOKEN.finditer(value[:end] + "\n"))
             kinds = [token.lastgroup for token in tokens]
-            if "unclosed" not in kinds and (kinds[-1] != "newline" or kinds[-2] == "comment"):
+            if "unclosed" in kinds:
+                continue  # the break would be inside quotes
+            is_continuation = kinds[-1] != "newline"  # a backslash has swallowed the break
+            if is_continuation or kinds[-2] == "comment":
                 value = f"{value[:end]}\n{value[end:]}"
     return value
 

@@ -115,9 +115,9 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
 
     # Rule 5: the same batch has failed again.
     if quarantine is not None:
-        return _judge_first_step(job, in_this_step) or Blame(
-            Culprit.BAD_DATA, quarantine.reason, quarantine.hint, quarantine
-        )
+        if blame := _judge_first_step(job, in_this_step):
+            return blame
+        return Blame(Culprit.BAD_DATA, quarantine.reason, quarantine.hint, quarantine)
 
     # Rule 6: a GPU reports its errors late. One retry synchronizes the suspect steps to find the batch, and a further
     # one shows whether that batch fails again.
