@@ -58,9 +58,6 @@ class Attempt:
     writes to the wake-up socket, which calls `on_wake`. Stacks are sampled by at most one background task at a time.
 
     `world` counts the ranks on all nodes. Raises LaunchError if a heartbeat block or the socket cannot be opened.
-
-    `heartbeats` monitors the processes that run the script, and `watched` is normally the same monitor. If the script
-    starts a process group itself, as with mp.spawn, `watched` is that group's monitor instead.
     """
 
     def __init__(
@@ -77,6 +74,7 @@ class Attempt:
         self.paths = paths
         self.ranks = ranks
         self.disks = _output_dirs(paths, spec)
+        """The directories that the ranks write to, whose disks may fill up or stall."""
 
         # A rank's steps can also be read from its printed lines: the logs feed `steps`, and the monitor reads it.
         steps = LogSteps(spec.watchdog.log_pattern)
@@ -95,10 +93,14 @@ class Attempt:
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
 
         self.memory = MemoryWatch(time.time())
+        """Tells whether the kernel's OOM killer has killed a process."""
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
+        """Looks for leaks of memory, open files and /dev/shm."""
         self.idle_start = IdleStart()
+        """Decides when to tell the user that ranks stand idle before their first step."""
         self._spec = spec
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
+        """Serves the requests of `zrun profile`."""
         self._redactor = redactor
         self._log_bytes = spec.logs.max_size_bytes
 
@@ -125,7 +127,11 @@ class Attempt:
 
     @property
     def watched(self) -> HeartbeatMonitor:
-        """The monitor of the ranks that are reported. Requests to stop or save go through `heartbeats`."""
+        """The monitor of the ranks whose progress the agent reports.
+
+        That is normally `heartbeats`, which follows the processes that run the script. If the script starts a process
+        group itself, as with mp.spawn, it is that group's monitor. Requests to stop or save always use `heartbeats`.
+        """
         return self.group_heartbeats.get(self.reported_group, self.heartbeats)
 
     def _request_profile(self, rank: int, request: int) -> None:
@@ -135,7 +141,8 @@ class Attempt:
         """Follow a rank that the script has started. Raises OSError or ValueError.
 
         `group` is the number of its process group, or None for a rank that runs the whole script, as Lightning's do.
-        `block_name` names its heartbeat block, or is None if the script itself joins the group.
+        `size` is the number of ranks that share the limit on the logs' size. `block_name` names the rank's heartbeat
+        block, or is None if the script itself joins the group.
         """
         shm_dir = self.paths.shm_dir
         if group is not None and group not in self.group_heartbeats:
@@ -226,14 +233,14 @@ class Attempt:
 
         beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
         # The list stays empty unless every rank is still before its first step.
-        ranks = []
+        starting_ranks = []
         if not self.reported_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
             working = self.watched.working()
-            ranks = [
+            starting_ranks = [
                 StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in beats
             ]
 
-        if idle := self.idle_start.look(ranks, time.monotonic()):
+        if idle := self.idle_start.look(starting_ranks, time.monotonic()):
             chosen = self.targets(worker for worker in living if worker.rank in idle)
             self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
 
@@ -300,8 +307,8 @@ class Attempt:
 def drain_leftover_output(
     here: AttemptPaths, newest: int | None, spec: JobSpec, warn: Callable[[str], None], redactor: Callable[[], Redactor]
 ) -> None:
-    """Convert what an earlier agent left unprocessed, here or in the run directory, before attempt `newest`."""
-    # Without `local`, the paths lead to the spools in the run directory.
+    """Turn raw output that an earlier agent has left into logs, for the attempts before `newest`."""
+    # Spools may be in the run directory (`local=None`) or on the node's disk. If both are one place, visit it once.
     for place in dict.fromkeys((replace(here, local=None), here)):
         for number, ranks in unread_attempts(place.spool_dir.parent, before=newest):
             paths = replace(place, attempt=number)

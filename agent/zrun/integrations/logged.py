@@ -84,6 +84,7 @@ class LoggedValues:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
         if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
             self._has_step_losses = True
+            # `submit` adds the loss to the queue, and delivers all losses that are ready.
             self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach()})
             self._logs.flush(wait=False)
 

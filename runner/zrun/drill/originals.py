@@ -50,6 +50,7 @@ _CACHE_NAMES: Final = (
 _CACHE: Final = re.compile("|".join(map(fnmatch.translate, _CACHE_NAMES)))
 _SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
 _WRITES: Final = (Change.WRITE, Change.EMPTY)
+"""The two ways to open a file for writing. EMPTY discards its content, as `open(path, "w")` does."""
 _ALWAYS_COPIED_BYTES: Final = 16 << 20
 """A file up to this size is never replaced by another. It may be a lock, which must still exclude other jobs."""
 
@@ -88,7 +89,10 @@ class Originals:
         """For each mount point, the folder that holds its originals. A hard link cannot cross mounts."""
 
     def before(self, change: Change, path: Path) -> None:
-        """Prepare for a change. Raises OSError if it could not be undone, and so must not happen."""
+        """Prepare for a change. Raises OSError if it could not be undone, and so must not happen.
+
+        A rename is two changes: a MOVE of the old path, and a REPLACE of the new one.
+        """
         own_paths = (self.journal.path, self.journal.originals, *self.journal.stores)
         moves_own_path = change is Change.MOVE and any(own_path.is_relative_to(path) for own_path in own_paths)
         if moves_own_path or any(map(path.is_relative_to, own_paths)):
@@ -150,7 +154,7 @@ class Originals:
             self.journal.add(path=path, was=was, folder_time=folder.st_mtime_ns, **more)
 
     def _keep(self, path: Path, place: Path) -> None:
-        """Keep a file or a whole folder, apart from the names in it that have their own entry."""
+        """Preserve the file or folder `path` at `place`, except for children that the journal already lists."""
         status = path.lstat()
         if not _has_content(status):
             return
@@ -162,10 +166,12 @@ class Originals:
                     self._keep(child, place / child.name)
             copies.copy_attributes(path, place)
         elif _link(path, place):
+            # The link shares its bytes with the file, so a later write under any name still needs a copy first.
             self._original_paths.setdefault(_inode(status), path)
         else:
+            # No hard link is possible. So the inode may be freed, and a file of the run may get its number.
             self._copy(path, place)
-            self._original_paths.pop(_inode(status), None)  # a new file may get its number
+            self._original_paths.pop(_inode(status), None)
             if status.st_nlink > 1:
                 self._linked_elsewhere.add(_inode(status))
 
@@ -213,8 +219,8 @@ class Originals:
             return
 
         if (original_path := self._original_paths.get(_inode(status))) is None:
-            # The file's original path is unknown, so undo.py could not write the content back. Leave that file
-            # untouched, and let the run write to a copy.
+            # This file is in `_linked_elsewhere`: a write would also change it under a name that the drill does not
+            # know, and that undo.py could not restore. So put a copy at `path`, and let the run write to that.
             temporary = path.with_name(copies.TEMPORARY)
             self._record(temporary, Was.NEW)
             self._copy(path, temporary)

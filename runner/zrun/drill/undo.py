@@ -123,6 +123,7 @@ def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
             raise _ChangedSinceError
         return
 
+    # Keep the run's version for the comparison, unless the run went on to remove or replace the file or its folder.
     if not journal.covers(path) and not copies.has_same_content(content_copy, file):
         with suppress(OSError):  # the original matters more than what the run has written
             below(aside, path).parent.mkdir(parents=True, exist_ok=True)
@@ -159,30 +160,30 @@ def _restore_original(journal: Journal, path: Path, current: os.stat_result | No
     if path in journal.changed_since:
         raise _ChangedSinceError
 
-    # The user's own file still has the name, as when the call that would have removed it has failed.
+    # The run's call to remove the file may have failed, so that the user's file is still here. If the drill could make
+    # no hard link, `place` is a copy, and `samestat` has missed this case. Keep the file, and restore only its bytes.
     if (
         current is not None
         and current.st_ino == inode
         and stat.S_ISREG(current.st_mode)
         and stat.S_ISREG(original.st_mode)
     ):
-        copies.write_back(place, path)  # it could not be linked, so the drill has only a copy
+        copies.write_back(place, path)
         return
+
     if current is not None:
         _move_aside(path, aside)
     copies.move_back(place, path)
 
 
 def _move_aside(path: Path, aside: Path) -> None:
-    """Move what the run has written below `aside`, or delete it if that is on another file system.
-
-    A file that has a name elsewhere is left out. It may be one of the user's, which the run has renamed.
-    """
+    """Move what the run has written below `aside`, or delete it if that is on another file system."""
     place = below(aside, path)
     if not copies.rename(path, place):
         copies.delete(path)
         return
 
+    # A file with a second hard link may be one of the user's, which the run has only renamed. Drop it from `aside`.
     for file in list(copies.tree(place)):
         if not copies.is_folder(file) and file.lstat().st_nlink > 1:
             with suppress(OSError):

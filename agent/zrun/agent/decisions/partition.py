@@ -26,13 +26,13 @@ from zrun.wire.order import Lease, Order
 
 LONGEST_TICK_S: Final = 0.5
 DOUBT: Final = 0.3
-"""Peers are queried after this fraction of a lease without contact. The next three are fractions of a lease too."""
+"""The fraction of a lease without contact after which the node begins to ping its peers."""
 DECIDE: Final = 0.85
-"""When the decision is made. The rest of the lease is reserved for killing the workers."""
+"""The fraction of a lease at which the node decides. The rest is reserved for killing the workers."""
 PEER_TIMEOUT_FRACTION: Final = 0.4
-"""A peer that has not replied for this long is unreachable."""
+"""A peer that has not replied for this fraction of a lease is unreachable."""
 CONTACT_LEAD_FRACTION: Final = 0.35
-"""A peer whose last contact is this much later than this node's is not affected by the same outage."""
+"""A peer whose last contact is later than this node's by this fraction of a lease does not share the outage."""
 CONCLUSIVE_FRACTION: Final = 0.6
 """After this fraction of a lease, the peers' replies show whether they share the outage."""
 RETURN_S: Final = 10.0
@@ -128,7 +128,8 @@ class PartitionDetector:
         self._contact_elapsed = sent_elapsed
         self._contact_monotonic = sent_at
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
-        # When a link heals, the oldest report is acknowledged first. Until a recent one is, the outage is not over.
+        # The outage is over, and the peers' replies can go, only if this report is a recent one. When a link heals,
+        # the oldest report is acknowledged first.
         if self.quiet_s < CONCLUSIVE_FRACTION * self._lease_s:
             self._peers.clear()
 
@@ -210,17 +211,11 @@ class PartitionDetector:
         return ""
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
-        """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF.
-
-        With a lease of 60 s, one peer is enough for CUT_OFF in any of these cases:
-
-        - It has not replied for 24 s, so the network may be split.
-        - It has never lost the coordinator, and its last contact is over 21 s later than this node's.
-        - It had lost the coordinator too, but has been back in contact for 51 s, while this node has not.
-        """
+        """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF."""
         silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"
         if not peers:
             return Assessment(Connectivity.CUT_OFF, f"{silence}, and this job may be moved (restart.fence: lease)")
+
         for name in peers:
             peer = self._peers.get((job, name))
             if peer is None or self.elapsed - peer.answered > PEER_TIMEOUT_FRACTION * lease_s:

@@ -1,10 +1,8 @@
 """Decides how the bytes of the script's tensors, arrays, texts and large containers are saved.
 
-Large data that training does not change gets only a digest, which the data from a restart's set-up must match. Changes
-are measured from the *baseline*, an attempt's first walk over the variables, which saves nothing.
-
-A value is named by its *path*, such as `main.trainer.history[loss]`. It is *late* if only the variables that the
-training loops assign lead to it, so that a restart's set-up need not make it.
+zrun walks over the script's variables, and describes each object by a *node* of a graph. An attempt's first walk, the
+*baseline*, saves nothing and only records the values. Large data that still equals its baseline, such as a dataset, is
+saved as a mere digest: the restarted script creates that data again, and the digest verifies it.
 """
 
 from typing import Any, Final, NamedTuple
@@ -36,11 +34,14 @@ class _Block(NamedTuple):
 
 
 class Contents:
-    """Serves one walk, which describes each object by a *node* of the graph. An `entry` is a value with its path."""
+    """Gives the nodes of one walk their content. An `entry` is a value with its path, such as `main.history[loss]`."""
 
     def __init__(self, history: History, saved: Graph) -> None:
         self.is_late = False
-        """The walk sets this once only late values remain."""
+        """The walk sets this once it comes to the values that only the training loop's own variables lead to.
+
+        A restart's set-up may not create such a value, so a digest cannot stand in for it.
+        """
         self._history = history
         self._graph = saved
         self._memory: list[_Block] = []
@@ -60,16 +61,25 @@ class Contents:
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
-        """Return the digest of a large value, or None if it must be saved."""
+        """Return the digest of a large value that equals its baseline, or None if the value must be saved."""
         large = self._history.large
         if self._history.has_baseline:
             return None if self.is_late else large.if_unchanged(path, value)
+
+        # This walk is the baseline. Its graph is never stored, so an empty digest will do.
         if not self.is_late:
             large.begin(path, value)
-        return ""  # the baseline is never stored
+        return ""
 
     def content_of(self, entry: Found, view: View, index: int) -> Any:
-        """Return the `content` of the node `index`. `view.data` is the value's memory, if it has any."""
+        """Return what is stored as the content of the node `index`.
+
+        For a value with memory of its own, `view.data` is that memory as a tensor of bytes. It is stored as one of:
+
+            {"digest": ...}             large, and unchanged since the baseline
+            {"hex": "0000803f"}         tiny, and on the host: the bytes themselves
+            {"tensor": "1a2b3c4d-512"}  any other: the name under which the graph's tensors have it
+        """
         if view.kind is Kind.TEXT:
             return entry.value.hex() if isinstance(entry.value, bytes) else str(entry.value)
         if view.kind is Kind.TABLE:
@@ -82,17 +92,20 @@ class Contents:
             start = data.data_ptr()
             self._memory.append(_Block(start, start + data.numel(), index))
 
+        # A gradient is always saved, without any comparison with the baseline.
         is_gradient = ".grad." in entry.path
-        is_large = data.numel() > bulk.LARGE_BYTES and not is_gradient
-        if is_large and (digest := self._digest(entry.path, data)) is not None:
+        may_be_omitted = data.numel() > bulk.LARGE_BYTES and not is_gradient
+        if may_be_omitted and (digest := self._digest(entry.path, data)) is not None:
             return {"digest": digest}
-        if data.is_cpu and not (is_large or is_gradient):
+        if data.is_cpu and not (may_be_omitted or is_gradient):
+            # Small data is saved in any case, but the history tracks whether training has changed it.
             self._history.note(entry.path + graph.CONTENT, digests.checksum(data))
         if data.is_cpu and data.numel() <= _INLINE_BYTES:
             return {"hex": view_of(data).hex()}
         return {"tensor": self._keep(entry.path, data)}
 
     def _digest_table(self, entry: Found) -> str:
+        """Return the digest of a value such as a DataFrame. zrun cannot restore one, so training must not change it."""
         try:
             digest = bulk.digest(bulk.rows_of(entry.value))
         except bulk.NotDataError:

@@ -10,6 +10,7 @@ from zrun.watch.objects.shards import is_sharded, local_of
 
 
 def training_flags(model: ModuleIndex) -> dict[str, bool]:
+    """Return each module's `training` flag, including those of wrappers such as DDP."""
     return {name: module.training for name, module in (model.wrappers | model.modules).items()}
 
 
@@ -20,17 +21,20 @@ def set_training_flags(model: ModuleIndex, flags: Mapping[str, bool]) -> None:
 
 
 class NonPersistentBuffers:
-    """Tracks which non-persistent buffers differ from their initial value.
+    """Tracks which non-persistent buffers differ from their initial value, and so must be saved.
 
-    Constant ones (masks, rotary tables) are left to the script. Contents are compared because version counters miss
-    writes through `.data` and count DDP's broadcasts.
+    A restarted script creates the constant ones again, such as masks and rotary tables. Buffers are compared by their
+    *signature*: dtype, shape and checksum. torch's version counters would miss a write through `.data`, and would take
+    DDP's broadcasts for changes.
     """
 
     def __init__(self, model: ModuleIndex) -> None:
         self._unchanged: dict[str, list[object]] = {}
-        """The signatures that count as initial. An engine's cast is no change, because a restart repeats it."""
+        """For each buffer that has never changed, the signatures that count as its initial value."""
         for name, buffer in _buffers(model).items():
             self._unchanged[name] = [_signature(buffer)]
+            # The training library may be about to cast the buffer, say to bfloat16. A restart repeats that cast, so
+            # its result counts as initial too.
             if buffer is not None and id(buffer) in model.pending_dtypes:
                 self._unchanged[name].append(_signature(buffer.to(model.pending_dtypes[id(buffer)])))
 
@@ -45,13 +49,16 @@ class NonPersistentBuffers:
     def load(self, model: ModuleIndex, saved: Mapping[str, torch.Tensor | None], *, are_placed: bool = False) -> None:
         """Restore the buffers that `changed` has returned.
 
-        Unless the saved buffers `are_placed`, each goes to the device of the present one, or of the model.
+        `are_placed` says that the saved buffers are on the right devices already. Otherwise each moves to the device of
+        the buffer that it replaces, or of the model if there is none.
         """
         for name, value in saved.items():
             prefix, _, attribute = name.rpartition(".")
             module = model.modules.get(prefix)
+            # Skip a buffer whose module is gone, or whose name the script now uses for another kind of attribute.
             if module is None or (name not in model.non_persistent and hasattr(module, attribute)):
                 continue
+
             self._unchanged.pop(name, None)
             current = getattr(module, attribute, None)
             buffer = value
@@ -70,7 +77,7 @@ def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
 
 
 def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
-    """Return the buffers that a checkpoint can hold; the audit watches the others."""
+    """Return the non-persistent buffers by name, except those that a checkpoint cannot hold, such as sparse ones."""
     buffers_by_name = {name: buffers.get(attribute) for name, (buffers, attribute) in model.non_persistent.items()}
     return {name: buffer for name, buffer in buffers_by_name.items() if is_tracked(buffer)}
 

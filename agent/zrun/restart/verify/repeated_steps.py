@@ -41,20 +41,10 @@ class RepeatedSteps:
     """Follows one rank after a resume from step `resumed`, until the first difference.
 
     Before each update, the verifier asks `is_due`, and if so calls `compare_until`. `records` has the earlier
-    measurements. The earlier samples come from the first of `attempts` that has taken the step after `resumed`. Reading
-    the record of batches is slow, so the distance from the resume doubles between comparisons, as in steps 103, 106,
-    112 and 124.
+    measurements. The earlier samples come from the first of `attempts` that has taken the step after `resumed`. Samples
+    are compared by their indices, or in a stream by digests of their content.
 
-    Samples are compared by their indices, or in a stream by digests of their content. That ends once it can prove
-    nothing: after a change of the dataset's length or of the number of ranks, or if a step's record has more or less
-    than its batch, as with a prefetcher.
-
-    A subclass sets the `tolerances`, and overrides `judge`, which is called with the `StepComparison` of each step:
-
-        compared    the parts, such as SAMPLES or LOSSES, that clearly agree or clearly differ
-        identical   those that agree without any tolerance
-        changes     the values that differ
-        causes      the parts of those values, without a loss that other samples or random numbers explain
+    A subclass sets the `tolerances`, and overrides `judge`.
     """
 
     def __init__(
@@ -77,8 +67,10 @@ class RepeatedSteps:
         """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
     def is_due(self, step: int) -> bool:
-        """Return whether `step` has measured values to compare, or ends a run of steps whose samples are compared."""
+        """Return whether it is time to compare the samples up to `step`, or the values that were measured in it."""
         if self._compared_step < min(step, self._last_step_with_samples):
+            # Reading the record of batches is slow, so the distance from the resume doubles between comparisons.
+            # After a resume from step 100 and a comparison at 103, the next ones are at 106, 112 and 124.
             distance = self._compared_step - self._resumed_step
             if step >= min(self._resumed_step + 2 * distance, self._last_step_with_samples):
                 return True
@@ -92,6 +84,7 @@ class RepeatedSteps:
 
         results: list[Result] = []
         for step in range(self._compared_step + 1, newest.step + 1):
+            # The steps in between have no measured values, so only their samples are compared.
             results += self._compare_step(newest if step == newest.step else StepRecord(step), new_batches)
         self._compared_step = newest.step
         return results
@@ -101,7 +94,9 @@ class RepeatedSteps:
         before = self.records.pop(step, StepRecord(step))
         if step <= self._last_step_with_samples:
             old_indices = self._earlier_batches.used_in(step)
-            if not samples.replaced.isdisjoint(old_indices):  # a sample has become unreadable, so the weights go apart
+            if not samples.replaced.isdisjoint(old_indices):
+                # This attempt has replaced one of the step's samples, which had become unreadable. The weights
+                # rightly differ from here on, so the earlier measurements no longer apply.
                 self.records.clear()
                 return []
             if evidence := self._old_and_new_samples(step, old_indices, new_batches):
@@ -111,6 +106,8 @@ class RepeatedSteps:
 
         comparison = self._compare(before, now)
         if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
+            # The step's samples were recorded, but proved nothing. The cause, such as another number of ranks or a
+            # prefetcher that reads ahead of the steps, will affect the later steps too.
             self._stop_comparing_samples()
         return self._conclude(comparison)
 
@@ -138,6 +135,7 @@ class RepeatedSteps:
         return [] if before is None else self._conclude(self._compare(before, now))
 
     def _compare(self, before: StepRecord, now: StepRecord) -> StepComparison:
+        # Floats without a tolerance are not compared. So after the first STEPS steps, only exact values count.
         return compare(before, now, self.tolerances if now.step <= self._resumed_step + STEPS else {})
 
     def _conclude(self, comparison: StepComparison) -> list[Result]:
@@ -155,9 +153,10 @@ class RepeatedSteps:
         self._last_step_with_samples = 0
 
     def judge(self, comparison: StepComparison) -> Result | None:
-        """Return a risk for the first part that differs.
+        """Return a risk if the step differs, Agreed.DATA if its samples or its loss are identical, and otherwise None.
 
-        If none does, return Agreed.DATA provided that the samples or the loss are identical, and otherwise None.
+        `comparison.changes` has the values that differ, and `causes` their kinds, of which the first is reported. A
+        loss is not among the causes if other samples or other random numbers explain it.
         """
         if not comparison.changes:
             return Agreed.DATA if comparison.identical & {Part.SAMPLES, Part.LOSSES} else None
@@ -170,6 +169,8 @@ class RepeatedSteps:
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
         if comparison.causes[0] is not Part.SAMPLES:
             return FoundRisk(Risk.LOSS_DIFFERS, f"{subject} has another loss than before", _LOSS_HINT)
+
+        # The samples differ. If the step has no recorded indices, they came from a stream.
         if not self._earlier_batches.used_in(comparison.step):
             return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
 

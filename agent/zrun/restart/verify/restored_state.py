@@ -25,8 +25,9 @@ class RestoredState:
     def check(self, *, after_hooks: bool) -> None:
         """Compare the state with the samples.
 
-        A difference counts only just `after_hooks` for the start of training, which an uninterrupted run would not have
-        run again. By the first update, the script's loop may have made it on purpose.
+        `after_hooks` says that the callbacks for the start of training have just run. A difference is then an error,
+        because an uninterrupted job would not have run them again. In a later check, at the first update, a difference
+        is ignored: the script's loop may have made it on purpose.
         """
         if (state := self._state()) is None:
             return

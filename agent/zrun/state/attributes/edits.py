@@ -74,6 +74,7 @@ class Merge:
             return saved
 
         kinds = {old["kind"], new["kind"]}
+        # The kind "other", as of None, says nothing about the form that the script expects.
         is_reshaped = "other" not in kinds and (len(kinds) > 1 or old.get("shape") != new.get("shape"))
         if is_reshaped and not self._is_state_dict:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")

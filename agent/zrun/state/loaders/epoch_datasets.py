@@ -18,8 +18,6 @@ from zrun.watch.rank.context import current_rank
 class EpochDatasets:
     """Records the attributes at the start of the epoch, before each of the last `reads`, and at the save.
 
-    Inside an epoch, a stream returns only to the start, because its iterator has a state that matches its attributes.
-
     The saved state has these keys. Each moment lists every dataset's changes since its creation, packed as text:
 
         layout    the number of ranks and the datasets' classes, which must be the same in a resume
@@ -27,8 +25,10 @@ class EpochDatasets:
         recent    the moments before the last reads, oldest first
         now       the save
 
-    A resume calls `restore` for "start", and `catch_up` before each of the last reads and once after them. The Guard
-    turns an error into a warning, and its wrapped calls then return None.
+    A resume calls `restore` for "start", and `catch_up` before each of the last reads and once after them.
+
+    A dataset's changes are None if they cannot be saved, and the resume then leaves that dataset alone. They are also
+    None after any error, which the Guard turns into a warning.
     """
 
     def __init__(self, loaders: Sequence[Any], reads: int) -> None:
@@ -41,7 +41,7 @@ class EpochDatasets:
         self.are_changing = False
         """The last survey has found changes, so each read needs `before_read`."""
         self.recent: deque[list[Changes | None] | None] = deque(maxlen=reads)
-        """For each of the last reads, the result of `before_read`, or None."""
+        """EpochReader appends to this at each read: the result of `before_read`, or None if it has not called that."""
 
     @property
     def missing(self) -> list[str]:
@@ -63,8 +63,9 @@ class EpochDatasets:
         in_epoch = self._start is not None
         changes = []
         for dataset in self._datasets:
-            is_midway = dataset.is_stream and in_epoch
-            changes.append(None if is_midway else self._guard.wrap(dataset.changes)())
+            # In mid-epoch, a stream's attributes must match the state of its iterator, so they cannot be set alone.
+            is_open_stream = dataset.is_stream and in_epoch
+            changes.append(None if is_open_stream else self._guard.wrap(dataset.changes)())
         self.are_changing = any(changes)
         return changes
 
@@ -74,20 +75,24 @@ class EpochDatasets:
     def state_dict(self) -> dict[str, Any]:
         now = self.survey()
         recent = []
-        for read in self.recent:
+        for changes_at_read in self.recent:
             # If a dataset cannot be saved now, drop its earlier moments too: the cause may precede them.
-            pairs = zip(read or (), now, strict=False)
+            pairs = zip(changes_at_read or (), now, strict=False)
             recent.append([None if current is None else pack(earlier) for earlier, current in pairs])
         return {"layout": self._layout(), "start": self._start, "recent": recent, "now": list(map(pack, now))}
 
     def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
-        """Return to the `moment` "start" or "now". The state of other ranks or other data is not restored."""
+        """Give the attributes their values of `saved[moment]`, and undo all other changes.
+
+        Nothing is restored if the number of ranks or the datasets' classes differ from those of the save.
+        """
         if saved is None:
             return
         if saved["layout"] == self._layout():
             for dataset, packed in zip(self._datasets, saved[moment] or (), strict=False):
                 self._guard.wrap(dataset.restore)(packed)
         elif saved["layout"][1:] == self._names:
+            # The datasets are the same, so only the number of ranks differs.
             self._report_reset(saved)
 
     def _report_reset(self, saved: Mapping[str, Any]) -> None:
@@ -107,11 +112,11 @@ class EpochDatasets:
     def undo_changes(self, saved: Mapping[str, Any] | None) -> None:
         """Return the datasets to how the script has created them, if `restore` can then return them to the start."""
         if saved is not None:
-            # A made-up moment at which nothing has changed yet.
+            # Restore a made-up moment with no changes. A dataset whose "start" is None keeps None, and is left alone.
             self.restore({**saved, "created": [packed and pack({}) for packed in saved["start"]]}, "created")
 
     def catch_up(self, saved: Mapping[str, Any] | None, reads_left: int) -> None:
-        """Give the attributes the values that they had so many reads before the save."""
+        """Apply the changes that were recorded `reads_left` reads before the save. Other attributes stay as is."""
         if saved is None or saved["layout"] != self._layout() or reads_left > len(saved["recent"]):
             return
         moment = saved["recent"][-reads_left] if reads_left else saved["now"]

@@ -52,6 +52,7 @@ def judge(
 
     If they prove nothing, only a loader that `has_own_state`, a state_dict() of its own, is trusted.
     """
+    # The saved digests are those of the last batches: at position 100, three digests are of batches 97, 98 and 99.
     first_saved_position = saved["position"] - len(saved["digests"])
     expected = dict(enumerate(saved["digests"], first_saved_position))
     expected[mark.position] = mark.digest

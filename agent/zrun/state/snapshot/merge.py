@@ -5,8 +5,7 @@ the ranks build a catalog as they would for a checkpoint. A rank reads further h
 A remote file is named `FILE@NODE` and is read through that node's agent.
 
 An *old rank* is one of the attempt that took the snapshot, which may have had another world size. Its *part* is all its
-shards, and its *slot* is its file in memory. A *sparse* slot is another node's copy that leaves out replicated shards.
-The *catalog* says which old rank has which piece of each tensor.
+shards, and its *slot* is its file in memory. The *catalog* says which old rank has which piece of each tensor.
 
 A restore calls `describe_node` on each node, exchanges the results, and calls `merge_nodes` and `gather_snapshot`. It
 then loads through `SnapshotReader`.
@@ -42,6 +41,7 @@ class _ListedSlot(NamedTuple):
     file: str
     checksum: str
     is_sparse: bool
+    """The slot is a backup of another node's, and leaves out the replicated shards."""
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
@@ -78,7 +78,10 @@ def merge_nodes(
 
 
 class _LazySlots(Mapping[int, RankSnapshot]):
-    """Reads a rank's file when it is first looked up, unless it is a `local` one. Raises OSError or CheckpointError."""
+    """The snapshot of each old rank. Looking one up may raise OSError or CheckpointError.
+
+    The headers of this node's slots, `local`, have been read already. A remote one is fetched at its first lookup.
+    """
 
     def __init__(
         self, slots: dict[int, _ListedSlot], paths: Mapping[str, str], local: Mapping[int, RankSnapshot]
@@ -128,7 +131,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete.
 
     The ranks divide the old ranks among them. If 2 ranks restore a snapshot of 4, rank 0 reads the headers of old ranks
-    0 and 2, which are its `parts.own`. They then plan as for a save, but write nothing.
+    0 and 2, which are its `parts.own`. From all headers, the ranks then build the manifest that a save would have had.
     """
     if key not in index.worlds:
         return "no node holds it"
@@ -144,10 +147,13 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         base_manifest = bare_manifest(key, own_parts[0].header, parts.count) if 0 in own_parts else None
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
         problem = describe_error(error)
+    # All ranks exchange their problems, and return that of the lowest rank that has one.
     if failed := consensus.problems(problem):
         return failed[min(failed)]
 
     try:
+        # Several old ranks may hold equal shards, as under DDP. The plans pick one holder of each for the catalog.
+        # A save would compute the digests on request, but here the headers have all of them.
         plans = compare_parts(parts, metadata_by_part, lambda _: digests, FEW_WRITERS)
         picked = [_picked_shards(shards, plan) for shards, plan in zip(metadata_by_part, plans, strict=True)]
         manifest_json = _complete_manifest(parts, base_manifest, picked, values)
@@ -157,7 +163,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
 
 
 def _picked_shards(shards: Sequence[ShardMetadata], plan: Comparison) -> list[ShardMetadata]:
-    """Return the shards for which the plan has picked this old rank among those with equal ones, except empty ones."""
+    """Return the shards that the catalog lists for one old rank: those that it would write in a save, unless empty."""
     listed = (stored_as(shards[index], name) for index, name in plan.writes.items())
     return [shard for shard in listed if shard is not None]
 
@@ -180,6 +186,7 @@ class SnapshotReader(CheckpointReader):
     """Reads a snapshot from local and remote memory for one rank.
 
     The base class does the reading. These overrides tell it where the files and the *chunks*, or byte ranges, are.
+    An AssembledSnapshot is wholly on this node, and a GatheredSnapshot is spread over several.
     """
 
     def __init__(self, snapshot: AssembledSnapshot | GatheredSnapshot, rank: int, world_size: int) -> None:
@@ -203,12 +210,17 @@ class SnapshotReader(CheckpointReader):
         return self._snapshot_files.open(name)
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
-        """Prefer this rank's old part to a replica's. It is usually local, and no node has to serve all ranks."""
+        """Return the byte ranges from which to fill `shard`.
+
+        If the corresponding old rank has exactly this shard, read that copy, whichever holder the catalog names. It is
+        usually local, and no node then has to serve all ranks.
+        """
         catalog = self.manifest.catalog
         old_rank = self._rank % self.manifest.world_size
         if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
             stored = self._snapshot.part(old_rank).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
-            # A shard that differed between the old ranks is restored per rank only if the world size is unchanged.
+            # `catalog.own` means that this old rank's values differed from its peers', as batch-norm statistics do.
+            # Such a copy is used only if the world size is unchanged.
             if stored is not None and (self.same_world or not catalog.own(shard.name, old_rank)):
                 return [stored.chunk]
         return super()._chunks(name, shard)
@@ -217,5 +229,6 @@ class SnapshotReader(CheckpointReader):
         """Return the chunk for a piece that the base class has found in the catalog."""
         assert isinstance(self._snapshot, GatheredSnapshot)
         catalog = self.manifest.catalog
+        # The catalog may say `running_mean#rank-3`, where that rank's slot says just `running_mean`.
         tensor_name = name if catalog is not None and name in catalog.shared else without_rank(name)
         return self._snapshot.part(piece.rank).by_place[tensor_name, piece.offsets, piece.shape].chunk

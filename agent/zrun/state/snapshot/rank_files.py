@@ -205,6 +205,7 @@ def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) ->
 
 
 def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str) -> Manifest:
+    """Complete the snapshot's manifest. A header's "export" describes the models, for a later export of the weights."""
     export: dict[str, Any] = {}
     for header in reversed(headers):  # the lowest rank's prevails
         export |= header.get("export", {})

@@ -152,6 +152,7 @@ class SideCopy:
                             f"the memory of {self._names[index]} was freed before the optimizer's step"
                         )
                     source.record_stream(self._stream)  # the script may free it
+                    # Host memory is pinned in pieces, and CUDA rejects a copy that spans two of them.
                     parts += split_at_pieces(target, source)
                 torch._foreach_copy_([into for into, _ in parts], [part for _, part in parts], non_blocking=True)
         finally:

@@ -1,12 +1,17 @@
 """Determines, from another thread, whether an exception that is still unwinding is certain to end the script.
 
-The outermost frame of its traceback is the one whose handler is running. Each frame from there to the script's caller
-is analyzed by bytecode/. An `except` that may match, an `__exit__` that may suppress the exception, or anything not
-understood makes the outcome uncertain, and zrun then does not act on it.
-
 A rank that raises may spend minutes in `finally`, and ending the attempt early is right only if nothing will catch the
-exception. Reading bytecode costs nothing per step, whereas `sys.monitoring` would slow every call and needs Python
-3.12. In return, the analysis must follow each CPython release.
+exception. Say that `main` calls `train`, whose `finally` block is now running `upload`:
+
+    upload    is skipped, because the exception does not pass through it
+    train     `_analyze_handler`: will the running handler raise the exception again at its end?
+    main      `_analyze_caller`: will the exception then pass every `try` and `with` around the call?
+
+FlowAnalysis answers each question from the frame's bytecode, with a Propagation: the exception LEAVES the frame,
+MAY_BE_CAUGHT there, or MAY_BE_REPLACED by another one that leaves. zrun does not act on an uncertain outcome.
+
+Reading bytecode costs nothing per step, whereas `sys.monitoring` would slow every call and needs Python 3.12. In
+return, the analysis must follow each CPython release.
 
 These leave the outcome uncertain: a computed `except` class, an unknown context manager, `suppress`, `ExitStack`,
 `except*`, coroutines, destructors, `hasattr` and iteration. The answer can be wrong if a cleanup of more than 0.4 s
@@ -80,6 +85,7 @@ def _analyze_stack(error: BaseException, innermost: FrameType | None, script: Co
     if trace is None:
         return Outcome.OPEN
 
+    # A traceback begins at the outermost frame that the exception has reached, whose handler is the running one.
     frame = innermost
     called = None
     while frame is not None and frame is not trace.tb_frame:
@@ -97,8 +103,10 @@ def _analyze_stack(error: BaseException, innermost: FrameType | None, script: Co
 def _analyze_handler(frame: FrameType, called: FrameType | None, error: BaseException) -> Propagation:
     """Analyze the frame whose handler is running. `called` is the frame that this handler has called, if any."""
     if frame.f_code is _CONTEXTMANAGER_EXIT:
+        # The generator has finished with the exception, and this `__exit__` may be about to suppress it.
         return Propagation.MAY_BE_CAUGHT
     if called is not None and _calls_harmless_exit(frame, called.f_code):
+        # Go on from the instruction after that `__exit__`.
         return _analysis(frame, error).after_exit_at(frame.f_lasti, Propagation.LEAVES)
     return _analysis(frame, error).handled_at(frame.f_lasti, Propagation.LEAVES)
 
@@ -124,6 +132,7 @@ def _follow_through_callers(
 
         propagation = _analyze_caller(caller, frame, error, propagation)
         if propagation is Propagation.MAY_BE_CAUGHT:
+            # The exception has not reached that handler yet, so it is not CAUGHT so far.
             return Outcome.OPEN
         frame = caller
     return Outcome.LEAVES
@@ -132,10 +141,14 @@ def _follow_through_callers(
 def _analyze_caller(frame: FrameType, called: FrameType, error: BaseException, propagation: Propagation) -> Propagation:
     """Analyze `frame` for an exception that propagates from its callee `called`."""
     if frame.f_code is _CONTEXTMANAGER_EXIT:
-        return propagation  # the @contextmanager generator propagated it, so its __exit__ does too
+        # `called` is the generator of a @contextmanager. It lets the exception out, so this `__exit__` does too.
+        return propagation
     if propagation is Propagation.LEAVES and called.f_code is _CONTEXTMANAGER_EXIT and _in_exit(frame):
+        # One frame further out is the `with` statement. Its `__exit__` returns False, instead of raising.
         return _analysis(frame, error).after_exit_at(frame.f_lasti, propagation)
+
     analysis = _analysis(frame, error)
+    # Python itself swallows some exceptions, such as an AttributeError inside `hasattr`.
     if analysis.interpreter_may_consume(frame.f_lasti, called.f_code, propagation):
         return Propagation.MAY_BE_CAUGHT
     return analysis.raised_at(frame.f_lasti, propagation)

@@ -76,6 +76,7 @@ class DispatchNamer:
         # After a resume, the dispatcher fetches its first `skip_batches` rounds without yielding them.
         share = current.shares.get(loader.skip_batches + count, [])
         is_evaluation = not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
+        # While `rereading`, a resume reads batches only to return the loader to its position.
         self._received.add(share, current.name, training=not (is_evaluation or self._rank.rereading))
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:

@@ -243,7 +243,7 @@ class RankContext:
 
     @contextlib.contextmanager
     def own_work(self) -> Iterator[None]:
-        """Charge the block to zrun in the rank's time account."""
+        """Count the block's duration as zrun's overhead, and not as the script's time."""
         time_account = self.heartbeat.time if self.heartbeat is not None else None
         mark = time_account.mark() if time_account is not None else 0.0
         yield
@@ -251,6 +251,7 @@ class RankContext:
             time_account.charge(Part.ZRUN, mark)
 
     def beat(self) -> None:
+        """Show that the process is alive. Unlike `progressed`, this does not say that its work has advanced."""
         if self.heartbeat is not None:
             self.heartbeat.beat()
 
@@ -270,7 +271,7 @@ class RankContext:
             step = self.heartbeat.step()
             # None would leave the previous batch in the heartbeat. The id of all zeros stands for no batch.
             self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
-            # A step that is only announced has not begun, so the output still belongs to the one before.
+            # While the heartbeat is `ahead`, its step has not begun, so the output still belongs to `step - 1`.
             self.mark_step(max(0, step - self.ahead), None, time.time())
 
     def announce_step(self, step: int) -> None:
@@ -280,14 +281,17 @@ class RankContext:
             self.heartbeat.begin_step(step, None)
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
-        """Write a marker that attributes the following output to `step`."""
+        """Write a marker that attributes the following output to `step` and `batch`, unless the last one does so.
+
+        A Session passes the `batch`. For any other script, it is the one that `show_batch` has last named.
+        """
         if not self.spools:
             return
-        shown = "" if self.names_batches else self._shown_name
-        marked = (step, shown if batch is None else str(batch))
-        if marked != self._marked:
-            self._marked = marked
-            marker = encode_mark(*marked, at)
+        default_batch_name = "" if self.names_batches else self._shown_name
+        step_and_batch = (step, default_batch_name if batch is None else str(batch))
+        if step_and_batch != self._marked:
+            self._marked = step_and_batch
+            marker = encode_mark(*step_and_batch, at)
             marked_channel = None
             for stream in self.spools.values():
                 # stdout and stderr may share one channel.
@@ -359,7 +363,11 @@ def armed_rank() -> RankContext | None:
 
 @contextlib.contextmanager
 def _in_meeting(channel: int) -> Iterator[None]:
-    """Show the watchdog that this rank waits for the others."""
+    """Show the watchdog that this rank waits in a *meeting*, one of zrun's own exchanges among all ranks.
+
+    The watchdog compares how many meetings each rank has completed. It counts only those that no rank can leave before
+    all have entered. For those, `channel` numbers the connections that are used, and for any other it is 0.
+    """
     rank = current_rank()
     rank.poll(at_boundary=True)
     heartbeat = rank.heartbeat

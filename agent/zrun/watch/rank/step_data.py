@@ -27,7 +27,7 @@ class StepData:
 
     def __init__(self, rank: RankContext) -> None:
         self.replica: int | None = None
-        """This rank's data-parallel rank, if all ranks have the same id for their shares of a global batch."""
+        """The data-parallel rank, which a Session sets. It tells this rank's share of a batch from the others'."""
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
         self._rank = rank

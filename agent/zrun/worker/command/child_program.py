@@ -1,7 +1,11 @@
 """Waits for a program that the rank runs as its child, where its script has asked for an `exec`.
 
-The rank must outlive the launches below it, so it cannot be replaced. To look as if it were, it passes signals on, and
-ends as the program does. The CommandFolder lists those launches, and says when the whole command must end.
+With zrun in front of a command, that command runs as a rank, and zrun takes over each *launch*, such as a torchrun,
+that it makes. The rank must outlive those launches, so it cannot let an `exec` replace it. It starts the program as a
+child instead, passes signals on, and ends as the program does.
+
+The CommandFolder is shared by all of the command's processes. It lists the launches, and holds any request to end the
+whole command, as after a preemption.
 """
 
 import os
@@ -28,20 +32,26 @@ class ChildProgram:
         self._folder = folder
         self._process = process
         self._is_interrupted = False
+        """A signal such as Ctrl-C has arrived, which explains why the program may have launched nothing."""
 
     def wait_and_exit(self, *, should_launch: bool) -> NoReturn:
-        """Wait for the program. Warn if it `should_launch`, but zrun has seen no training."""
+        """Wait until the program exits or the command is asked to end, and then exit.
+
+        With `should_launch`, the program is expected to start a training, and the user is warned if zrun saw none.
+        """
         with stand_in.handling_signals(self._pass_on):
             while self._process.poll() is None and self._folder.ended() is None:
                 time.sleep(_POLL_S)
 
-        if not has_spawned_group():  # none of its processes has become a rank
+        if not has_spawned_group():
+            # None of the program's processes has become a rank, so tell the agent that this rank saw none of its work.
             self._rank.raise_flag(Flag.UNWATCHED)
         if should_launch and not (self._folder.has_launched() or self._is_interrupted or has_spawned_group()):
             self._rank.warn(processes.NO_LAUNCH)
 
+        # The return code is None if the program is still running, and -N if signal N has killed it.
         status = self._process.returncode or 0
-        # A signal has killed the program, so die of the same signal.
+        # Without any launch, die of the same signal, as after a real exec. Otherwise exit with 128 + N, like a shell.
         if status < 0 and not self._folder.has_launched():
             with suppress(OSError):  # SIGKILL has no handler
                 signal.signal(-status, signal.SIG_DFL)
@@ -49,15 +59,19 @@ class ChildProgram:
         raise SystemExit(status if status >= 0 else 128 - status)
 
     def _pass_on(self, number: int) -> None:
-        # After SIGTERM, zrun advises running the command again. The user must still be warned that it would start over.
+        """Handle a signal that this rank has received."""
+        # SIGTERM does not silence the warning that nothing was launched. zrun will advise running the command again,
+        # and the user must know that it would start over.
         if number != signal.SIGTERM:
             self._is_interrupted = True
 
         if self._folder.relay(number):
             return  # a running launch has taken it
         if number == signal.SIGTERM and not end_ordered(self._rank):
-            return  # it is a scheduler's, which the agent follows with its own
+            # This is a scheduler's notice of preemption. The agent arranges the stop, and then sends its own SIGTERM.
+            return
         if self._folder.has_launched():
+            # The earlier launches are over. End the whole command, so that it starts no further one.
             self._folder.end(processes.status_after(number))
         else:
             self._process.send_signal(number)

@@ -196,6 +196,7 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
 
     if recorded and len({observed.row.coll_seq for observed in live_ranks}) > 1:
         least = min(observed.row.coll_seq for observed in live_ranks)
+        # Here either all ranks are inside a collective, or none is.
         kind = "behind" if inside else "not-arrived"
         culprits = [observed for observed in live_ranks if observed.row.coll_seq == least]
         return Diagnosis.among(live_ranks, kind, culprits)
@@ -212,11 +213,12 @@ def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     transferring = [observed for observed in live_ranks if observed.in_point_to_point]
     # A pipeline stage computes while its last send is pending, so only a receive shows that it waits.
     sending = [observed for observed in transferring if observed.stages and observed.row.coll_op == "send"]
+    # Blame the ranks that are least likely to be waiting.
     culprits = outside or sending or transferring
     named = {observed.rank for observed in culprits}
     waiting = [observed for observed in live_ranks if observed.rank not in named]
 
-    # The culprits are clear if they wait for nothing, or if there is only one.
+    # The culprits are clear if others wait for them, and they are outside any collective or there is only one.
     if waiting and (outside or len(culprits) == 1):
         return Diagnosis("not-arrived", culprits, waiting)
     if waiting or any(observed.stages for observed in live_ranks):
@@ -248,7 +250,10 @@ def collective_of(diagnosis: Diagnosis) -> str | None:
 
 
 def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]:
-    """Leave out devices that are stalled outside any collective, as behind a receive, if other ranks are inside one."""
+    """Return the ranks that count toward "3 of 4 ranks in all_reduce #17".
+
+    A rank whose device is stalled outside any collective, as behind a receive, is left out if others are inside one.
+    """
     if not any(observed.inside for observed in group):
         return group
     return [observed for observed in group if observed.inside or not observed.device_stalled]
@@ -343,6 +348,7 @@ def _describe_position(observed: ObservedRank) -> str:
     parts = [f"phase {observed.own_phase or row.phase.label}"]
     if observed.stages:
         parts.insert(0, f"pipeline stage {' or '.join(map(str, observed.stages))}")
+    # `row.state` is the process's state in /proc: T is stopped, D is uninterruptible sleep, and R is running.
     if observed.device_stalled and row.state != "T":
         return f"{', '.join(parts)}, device stalled, host at step {row.step}"
 

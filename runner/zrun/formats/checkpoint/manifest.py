@@ -4,29 +4,11 @@
 directory without a manifest is not a checkpoint. Object stores and mounted buckets cannot rename, so there a
 checkpoint is written in place, under a name such as `step-000500.attempt-2`.
 
-Before the first step of attempt A, rank 0 writes `.zrun/claim-A` with the step that it resumed from. A checkpoint of
-attempt a at step s is valid only if no attempt b > a resumed from a step before s; otherwise it is "overtaken". An
-unreadable claim invalidates nothing. A checkpoint that fails verification gets a marker in `.zrun/damaged/` and is no
-longer used.
-
-The manifest ends with a SHA-256 of its own text, because a flipped byte in a learning rate or a step would still parse.
-
 The first half of this module is the Manifest and its JSON. It can be read at three depths, of rising cost:
 
     read_outline(tensors=False)    the step, the files and the values
-    read_outline()                 also each tensor's dtype and shape, and the *catalog*
+    read_outline()                 also each tensor's dtype and shape, and the *catalog* of which rank stores what
     read()                         also each tensor's *chunks*: the byte ranges of its shards, from all files' indexes
-
-The catalog (catalog.py) says which rank stores which part of each tensor. For a 6x4 weight, split by rows over 3 ranks:
-
-    piece     rank 1 has the 2x4 part at the offsets (2, 0)
-    run       a regular series of pieces: three of 2x4, each one rank and two rows further on
-    layout    all the runs of a tensor; `catalog.layouts` has it once for all tensors that are sharded alike
-    listing   the tensor's dtype, its whole shape, and the number of its layout
-    chunk     a piece with its byte range and digest, which only the index in rank 1's file has
-
-A tensor is normally stored once, and listed in `catalog.shared`. If it differs between the ranks, as batch-norm
-statistics do, `catalog.per_rank` lists the ranks' *own copies*, which are named like `running_mean#rank-3`.
 
 The second half names the folders, reads the claims and damage markers, and lists the checkpoints (`scan`).
 """
@@ -166,6 +148,7 @@ class Manifest:
         del members["catalog"]
         if self.omitted is None:
             del members["omitted"]
+        # Without a catalog, this is LISTING_FORMAT. With one, the tensors follow from it, and are not stored.
         if self.catalog is None:
             members["files"] = [_without_index(file) for file in self.files]
         else:
@@ -180,7 +163,7 @@ class Manifest:
         """Parse a manifest. Raises CheckpointError for anything that is not a manifest of a known format.
 
         With `tensors=False`, the tensors are left empty, which is much faster. The checksum is verified all the same.
-        With a `rank`, most own copies of other ranks are left out; see `_outline`.
+        With a `rank`, most tensors that only other ranks need are left out; see `_outline`.
         """
         try:
             stored = json.loads(text if tensors else _drop_tensors(text))
@@ -212,6 +195,12 @@ class Manifest:
         """List every chunk, except those of files for which `index_of` returns None. Raises CheckpointError.
 
         The catalog says which rank has each piece of a tensor, and the index of that rank's file where its bytes are.
+        For a 6x4 weight, split by rows over 3 ranks:
+
+            piece     rank 1 has the 2x4 part at the offsets (2, 0)
+            layout    all three pieces; tensors that are sharded alike share one layout
+            listing   the tensor's dtype, its whole shape, and the number of its layout
+            chunk     a piece with its byte range and digest
         """
         if (catalog := self.catalog) is None:
             return self  # LISTING_FORMAT has its chunks already
@@ -228,6 +217,7 @@ class Manifest:
         for name, listing in catalog.shared.items():
             for piece in pieces_by_layout[listing.layout]:
                 add(name, piece)
+        # A tensor that differs between the ranks, as batch-norm statistics do, also has the ranks' *own copies*.
         for name, listings in catalog.per_rank.items():
             for listing in listings:
                 for piece in pieces_by_layout[listing.layout]:
@@ -271,6 +261,7 @@ def _outline(catalog: Catalog, rank: int | None) -> dict[str, TensorEntry]:
 
 def _ranks_to_list(catalog: Catalog, layout: int, rank: int | None) -> set[int]:
     """Of the ranks that have a copy with this layout, return all, or for a `rank` only itself or else the first."""
+    # A layout is stored as *runs*, each a regular series of pieces that begins at `run.rank`.
     runs = catalog.layouts[layout]
     if rank is None:
         return {piece.rank for piece in catalog.pieces(layout)}
@@ -327,7 +318,7 @@ def _drop_tensors(text: str) -> str:
 
 
 def _check_seal(text: str) -> None:
-    """Verify the manifest's checksum. It holds training state, such as learning rates, that must not be corrupt."""
+    """Verify the SHA-256 at the manifest's end. A flipped byte in a learning rate or a step would still parse."""
     match = _SEAL.search(text)
     if match is None:
         raise CheckpointError("manifest has no checksum: it was truncated or modified")
@@ -340,7 +331,10 @@ def _check_seal(text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointInfo:
-    """A checkpoint directory found by `scan`. `state` is complete, partial (no manifest), corrupt or overtaken."""
+    """A checkpoint directory found by `scan`.
+
+    `state` is complete, partial (no manifest), corrupt, or overtaken (a later attempt resumed from an earlier step).
+    """
 
     path: StoragePath
     step: int
@@ -385,7 +379,8 @@ def has_manifest(folder: StoragePath) -> bool:
     return bool(get_storage(folder).files(folder).get(MANIFEST))
 
 
-# Claims. If attempt 2 resumes from step 500, a checkpoint of step 600 by attempt 1 is overtaken.
+# Claims. Before the first step of attempt A, rank 0 writes `.zrun/claim-A` with the step that it resumed from.
+# If attempt 2 resumes from step 500, a checkpoint of step 600 by attempt 1 is overtaken, and no longer valid.
 
 
 def claims(directory: StoragePath) -> dict[int, int | None]:
@@ -436,7 +431,7 @@ def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> 
     return None
 
 
-# Damage markers
+# Damage markers. A checkpoint that fails verification gets one in `.zrun/damaged/`, and is no longer used.
 
 
 def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:

@@ -45,6 +45,7 @@ class LostNodeWatch:
             nodes = self._remaining_nodes()
             if not nodes or len(nodes) >= self._nodes_min:
                 return
+            # A node holds back the requeue while its snapshot is not on disk yet.
             if any(requeue_hold.is_held(folder, node) for node in nodes):
                 return
 

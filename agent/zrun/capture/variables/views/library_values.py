@@ -1,7 +1,12 @@
-"""Views the values of NumPy, pandas, Arrow, PIL, tqdm and ctypes.
+"""Describes values of NumPy, pandas, Arrow, PIL, tqdm and ctypes, so that the script's variables can be saved.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+In `View(kind, shape, ...)`, the *shape* is more than an array's dimensions. It is any JSON that must be equal in the
+saved and the live value, such as a class name or a checksum. The kind says what a resume does with the value:
+
+    ARRAY, BUFFER   restores its bytes, which are in `data`
+    ARRAY_VIEW      treats it as a view into the array or tensor in `items`
+    TABLE           only compares its content with the saved digest
+    FIXED           expects the script to create it again, and restores only the attributes in `members`
 """
 
 import array
@@ -19,7 +24,7 @@ from zrun.state.data.walker import dict_of
 
 _LOOKED_AT_ROWS: Final = 4
 _COMPARED_MAP_BYTES: Final = 64 << 20
-"""NumPy maps a file for writing by default, and a larger one is likely to be a data set."""
+"""The largest memory-mapped file that gets a checksum. A larger one is probably a dataset, even if it is writable."""
 
 
 def view_library_value(value: Any) -> View | None:
@@ -65,17 +70,22 @@ def _of_array(value: Any) -> View:
     address = value.__array_interface__["data"][0]
     base = value.base
     numpy = sys.modules["numpy"]
-    # Mode "c" is copy-on-write, where changes stay in memory and must be saved.
-    if type(base).__name__ == "mmap" and getattr(value, "mode", "") != "c":  # its content is a file's
+
+    # The content of a memory map is in its file, and is not saved. The file's name identifies it, and a checksum
+    # reveals a change. Mode "c" is excluded: it is copy-on-write, so its changes never reach the file.
+    if type(base).__name__ == "mmap" and getattr(value, "mode", "") != "c":
         shape.append(str(getattr(value, "filename", "")).rpartition("/")[2])
         if value.flags.writeable and len(base) <= _COMPARED_MAP_BYTES:
             shape.append(zlib.crc32(base))
         return View(Kind.FIXED, shape)
 
+    # A view, such as `tensor.numpy()` or `array[2:]`, is described by its offset in bytes from the start of its base.
     if isinstance(base, torch.Tensor):
         return View(Kind.ARRAY_VIEW, [*shape, address - base.data_ptr()], items=[base])
     if isinstance(base, numpy.ndarray):
         return View(Kind.ARRAY_VIEW, [*shape, address - base.__array_interface__["data"][0]], items=[base])
+
+    # Any other array is saved as one block of bytes. UnseenError says that zrun cannot capture the value.
     is_dense = value.flags.owndata or value.flags.c_contiguous or value.flags.f_contiguous
     if type(value) is not numpy.ndarray or not is_dense:
         raise UnseenError(f"a {type(value).__name__} whose memory belongs to something else")

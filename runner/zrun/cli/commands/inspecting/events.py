@@ -37,6 +37,8 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
             put(line)
 
     if target.folder is None:
+        # The run is known only to a coordinator. The default format has no line for some records, so it may need
+        # more than `tail` of them.
         limit = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) else MAX_REMOTE_LINES
         with target.client() as client:
             show(client.read(target.job, "events", tail=limit)["events"], tail)
