@@ -284,7 +284,7 @@ class Attempt:
                     self.paths.spool_dir,
                     staging,
                     node,
-                    lambda rank: workers[rank].fatal_error is not None,
+                    leaving=lambda rank: workers[rank].fatal_error is not None,
                 ),
             )
 

@@ -220,17 +220,20 @@ class PartitionDetector:
             peer = self._peers.get((job, name))
             if peer is None or self.elapsed - peer.answered > PEER_TIMEOUT_FRACTION * lease_s:
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, nor has node {name}")
-            had_later_contact = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
-            if (
-                had_later_contact
-                and peer.connected_since is not None
-                and self._proves_partition(peer.connected_since, lease_s)
-            ):
+            if self._proves_partition(peer, lease_s):
                 return Assessment(Connectivity.CUT_OFF, f"{silence}, but node {name} can reach it")
         return Assessment(Connectivity.COORDINATOR_AWAY, f"{silence}; it is also unreachable from {', '.join(peers)}")
 
-    def _proves_partition(self, since: float, lease_s: float) -> bool:
-        """Whether a peer's contact proves a partition: at once if it never lost contact, else after a grace period."""
-        # When a coordinator returns, the agents reconnect one by one, and a peer may merely be ahead of this node.
-        never_lost_contact = since <= self._contact_elapsed
-        return never_lost_contact or self.elapsed - since >= max(RETURN_S, DECIDE * lease_s)
+    def _proves_partition(self, peer: _Peer, lease_s: float) -> bool:
+        """Whether the peer's contact with the coordinator shows that the fault is in this node's own connection."""
+        # Nodes report at different moments, so a slightly later contact (21 s of a 60 s lease) proves nothing.
+        had_later_contact = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
+        if not had_later_contact or peer.connected_since is None:
+            return False
+
+        never_lost_contact = peer.connected_since <= self._contact_elapsed
+        if never_lost_contact:
+            return True
+
+        # The coordinator was away and has returned. Agents reconnect one by one, so give this node time to follow.
+        return self.elapsed - peer.connected_since >= max(RETURN_S, DECIDE * lease_s)

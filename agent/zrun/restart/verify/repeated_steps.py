@@ -56,7 +56,7 @@ class RepeatedSteps:
         self._resumed_step = resumed
         self._compared_step = resumed
         """The last step that has been compared."""
-        self._has_agreed = False
+        self._has_reported = False
         run = RunFolder(Path(env.get(env.RUN_DIR)))
         batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
         self._earlier_batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
@@ -144,9 +144,10 @@ class RepeatedSteps:
         if isinstance(result, FoundRisk):
             self.records.clear()
             self._stop_comparing_samples()
-        elif result is None or self._has_agreed:
+        elif result is None or self._has_reported:
+            # The step proves nothing, or it agrees, which is reported only once.
             return []
-        self._has_agreed = True
+        self._has_reported = True
         return [result]
 
     def _stop_comparing_samples(self) -> None:

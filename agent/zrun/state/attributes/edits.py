@@ -81,14 +81,15 @@ class Merge:
 
         if _looks_handwritten(old) and _looks_handwritten(new):
             edit = f"{path} starts as {new['number']} now, not as {old['number']}"
-            is_untouched = outline(saved) == old
+            is_changed_by_training = outline(saved) != old
             if self._is_state_dict:
-                if is_untouched:
+                # The saved value always wins. That is expected of a counter, but is worth a report for a setting.
+                if not is_changed_by_training:
                     self.overridden.append(edit)
-            elif is_untouched:
-                return live
-            else:
+            elif is_changed_by_training:
                 self.overridden.append(edit)
+            else:
+                return live
 
         entries = entries_of(saved)
         if entries is None or not ("entries" in old and "entries" in new and isinstance(live, dict)):

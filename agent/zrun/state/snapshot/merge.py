@@ -154,7 +154,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     try:
         # Several old ranks may hold equal shards, as under DDP. The plans pick one holder of each for the catalog.
         # A save would compute the digests on request, but here the headers have all of them.
-        plans = compare_parts(parts, metadata_by_part, lambda _: digests, FEW_WRITERS)
+        plans = compare_parts(parts, metadata_by_part, digests_of=lambda _: digests, most_writers=FEW_WRITERS)
         picked = [_picked_shards(shards, plan) for shards, plan in zip(metadata_by_part, plans, strict=True)]
         manifest_json = _complete_manifest(parts, base_manifest, picked, values)
     except CheckpointError as error:

@@ -146,30 +146,28 @@ class Diagnosis:
     @property
     def free(self) -> list[ObservedRank]:
         """The culprits that neither a collective nor their device keeps from running the script's code."""
-        # In these kinds, other ranks have overtaken the culprit, so a collective that it is inside counts as an
-        # asynchronous one, which does not hold it. A pipeline stage, too, can compute during a send or receive.
-        overtaken = self.kind in {"behind", "inconclusive"}
-        hosts = [observed for observed in self.culprits if not observed.device_stalled]
-        return [
-            observed
-            for observed in hosts
-            if not observed.inside or overtaken or (observed.stages and observed.in_point_to_point)
-        ]
+        # If other ranks have overtaken a culprit, the collective that it is inside counts as an asynchronous one.
+        is_overtaken = self.kind in {"behind", "inconclusive"}
+        free_ranks = []
+        for culprit in self.culprits:
+            if culprit.device_stalled:
+                continue
+            # A pipeline stage can compute during a send or receive.
+            is_pipeline_transfer = bool(culprit.stages) and culprit.in_point_to_point
+            if not culprit.inside or is_overtaken or is_pipeline_transfer:
+                free_ranks.append(culprit)
+        return free_ranks
 
 
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
-    """Split the live ranks into culprits and those that wait for them, by the best evidence that there is.
-
-    1. Ranks in a send or receive are judged separately, unless the wait graph blames only other ranks.
-    2. The wait graph (wait_graph.py) follows the waits across process groups. It needs every rank's positions.
-    3. Ranks that take steps without any collective are independent, so each is judged by its own limit.
-    4. Otherwise all ranks are compared as one group, by their counts of collectives and then by their steps.
-    """
+    """Split the live ranks into culprits and those that wait for them, by the best evidence that there is."""
+    # The wait graph follows who waits for whom across process groups. It needs every rank's positions in its groups.
     recorded = all(observed.recorded for observed in live_ranks)
     cause = None
     if recorded and all(observed.standings for observed in live_ranks):
         cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
 
+    # Sends and receives have their own rules, unless the graph blames only ranks that are in neither.
     point_to_point_ranks = {observed.rank for observed in live_ranks if observed.in_point_to_point}
     if recorded and point_to_point_ranks and (cause is None or point_to_point_ranks.intersection(cause.culprits)):
         return _diagnose_point_to_point(live_ranks)
@@ -178,12 +176,17 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
         return replace(diagnosis, certain=cause.certain, sides=cause.sides)
 
+    # Ranks that take steps without any collective wait for nobody, so each is judged by its own limit.
     are_independent = recorded and all(observed.row.step and not observed.row.coll_seq for observed in live_ranks)
     if are_independent:
         culprits = [observed for observed in live_ranks if observed.over] or list(live_ranks)
         return Diagnosis(_classify_uniform_stall(live_ranks, inside=False), culprits, [])
 
-    # Without the graph, the suspects are the ranks that have entered fewer collectives, or else fewer steps.
+    return _diagnose_by_counts(live_ranks, recorded=recorded)
+
+
+def _diagnose_by_counts(live_ranks: Sequence[ObservedRank], *, recorded: bool) -> Diagnosis:
+    """Treat all ranks as one group, and blame those that have entered fewer collectives, or else fewer steps."""
     inside = [observed for observed in live_ranks if observed.inside]
     outside = [observed for observed in live_ranks if not observed.inside]
     if inside and outside:
@@ -236,17 +239,20 @@ def _classify_uniform_stall(live_ranks: Sequence[ObservedRank], inside: bool) ->
 
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
-    for group in (diagnosis.waiting, diagnosis.culprits):
-        placed = _without_bystanders(group)
-        places = Counter(
-            observed.place
-            for observed in placed
-            if observed.recorded and observed.row.coll_seq and not observed.row.meeting
-        )
-        # The culprits' last collective is worth naming only if one of them is still blocked.
-        if places and (group is diagnosis.waiting or any(observed.blocked for observed in group)):
-            return places.most_common(1)[0][0]
-    return None
+    place = _most_common_collective(diagnosis.waiting)
+    # The culprits' last collective is worth naming only if one of them is still blocked.
+    if place is None and any(culprit.blocked for culprit in diagnosis.culprits):
+        return _most_common_collective(diagnosis.culprits)
+    return place
+
+
+def _most_common_collective(ranks: Sequence[ObservedRank]) -> str | None:
+    places = Counter(
+        observed.place
+        for observed in _without_bystanders(ranks)
+        if observed.recorded and observed.row.coll_seq and not observed.row.meeting
+    )
+    return places.most_common(1)[0][0] if places else None
 
 
 def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]:
