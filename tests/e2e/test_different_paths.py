@@ -24,6 +24,8 @@ ON_CPU = {
     "fsdp2:skip": [("VISION", GATHER, "vision"), ("TEXT", GATHER, "text")],
     "fsdp2:generate": [("VISION", GATHER, "vision"), ("GENERATED", "barrier", None)],
 }
+# If only the sizes differ, Gloo may let rank 0 through to its next collective. The verdict must then say "at or before".
+NEXT_COLLECTIVE = {"ddp:generate": "GENERATED", "fsdp2:skip": "TEXT"}
 # The null GPU completes collectives that do not match, so only the rank with more of them is left waiting.
 ON_GPU = {
     "fsdp1:save": [("GATHER", GATHER, "(root)"), EXITED],
@@ -42,9 +44,10 @@ def check(job, ways):
             assert path["exited"] == (place is EXITED), way
             if place is not EXITED:
                 marker, collective, module = place
-                if way == "fsdp2:skip" and path["ran_ahead"]:  # Gloo has let rank 0 through to the next module
-                    marker = "TEXT"
-                assert path["where"].endswith(line_of(SCRIPT, marker)), way
+                lines = [line_of(SCRIPT, marker)]
+                if way in NEXT_COLLECTIVE and path["ran_ahead"]:
+                    lines.append(line_of(SCRIPT, NEXT_COLLECTIVE[way]))
+                assert path["where"].endswith(tuple(lines)), way
                 assert (path["collective"], path["module"]) == (collective, module), way
     own_lines = [line for line in job.output().splitlines() if not line.startswith("[rank ")]  # gloo speaks of a crash
     assert "crash" not in "".join(own_lines)
