@@ -427,6 +427,15 @@ def test_a_rank_that_writes_faster_than_it_is_read_keeps_head_and_tail_and_a_bou
     reader.close()
 
 
+def test_the_first_line_after_skipped_output_does_not_get_a_later_step(tmp_path: Path) -> None:
+    reader = Reader(tmp_path, cap=1 << 18)
+    reader.write(encode_mark(1, "", 1.0) + (b"x" * 9999 + b"\n") * 30 + b"earlier\n")
+    reader.write(encode_mark(2, "", 1.0) + b"later\n")
+    reader.spool.drain()
+    assert [(line["msg"], line["step"]) for line in reader.lines()[-2:]] == [("earlier", 1), ("later", 2)]
+    reader.close()
+
+
 def test_a_script_that_empties_its_own_output_loses_nothing_it_writes_after(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     reader.write(b"one\n" * 100)

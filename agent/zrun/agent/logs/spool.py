@@ -210,7 +210,9 @@ class Spool:
         tail_start = size - self._sink.cap // 4
         block = os.pread(self._file, CHUNK, tail_start)
         end = block.find(b"\n") + 1
-        _, marks = strip_marks(os.pread(self._file, CHUNK, max(0, tail_start - CHUNK)) + block[:end])
+        preceding_size = min(CHUNK, tail_start)
+        preceding = os.pread(self._file, preceding_size, tail_start - preceding_size)
+        _, marks = strip_marks(preceding + block[:end])
 
         splitter = self._splitter
         left_out = tail_start + end - self._offset
