@@ -2,7 +2,13 @@
 
 The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A *pass* is one
 iteration of a loop. The state can be taken only at the top of a pass of the step loop, the *safe point*. No hook runs
-there, so a line trace leads to it.
+there, so zrun gets there with `sys.settrace`:
+
+    for epoch in range(epochs):     # the nest's `levels[0]`
+        for batch in loader:        # the step loop, `levels[-1]`
+            loss = model(batch)     # 2. Before this line, the tracer calls `_arrived`, which saves.
+            loss.backward()
+            optimizer.step()        # 1. This calls `_step_counted`, which arms the tracer if a save is due.
 
 A loop that cannot be resumed exactly is *refused* with a RefusalError, and the script then resumes in its own way.
 """
@@ -71,12 +77,15 @@ class Capture:
         self.tracker = tracker
         """Follows the script's file operations and its own checkpoints."""
         self.logs = logs
+        """Knows the script's open files, and the sizes of its logs."""
         self.files = files
+        """Records which files the loop changes, because a resume does not roll those back."""
         self.passes = Passes(rank)
-        """Follows the iterators of DataLoaders."""
+        """Follows the iterators of DataLoaders, each of which is one pass over the data."""
         self.reentry: Reentry | None = None
 
         self._start = start
+        """What was known before the script ran: its arguments, its environment, and any earlier attempt's plan."""
         self._training = training_of(rank)
         self._guard = Guard.calling(self._fail)
         """Passes an exception in its `with` block to `_fail`, so that the script does not see it."""
@@ -87,6 +96,7 @@ class Capture:
         self._captured: CapturedLoop | None = None
         """The nest, with the state and the saver that belong to it. It is None until the nest is known."""
         self._resume: LoopResume | None = None
+        """In a restart, it restores the saved state and checks the result."""
         self._knows_of_debugger = False
 
         # An earlier attempt has left a plan, which says where its loops were.
@@ -128,6 +138,7 @@ class Capture:
 
     def _create_optimizer(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._stage is _CaptureStage.SAVING and self._training.in_training_thread():
+            # A new optimizer is harmless after the loop. If the script has left it, this sets the stage to LEFT.
             self._check_still_inside()
             if self._stage is _CaptureStage.SAVING:
                 line = self._loop.nest.own.frames(sys._getframe())[-1].f_lineno  # noqa: SLF001 - documented
@@ -149,12 +160,14 @@ class Capture:
     # From the optimizer's step to the safe point
 
     def _step_counted(self, step: int) -> None:
+        """After an update, find the nest if it is unknown. Then trace to the safe point, or end the step now."""
         if self._stage in {_CaptureStage.OFF, _CaptureStage.REENTERING} or self._training.has_stopped:
             return
 
         ends_now = False
         with self._guard:
             resume = self._resume
+            # The first steps after a resume repeat those of the earlier attempt, and are compared with them.
             if resume is not None and resume.repeats is not None and self._stage is _CaptureStage.SAVING:
                 resume.check_repeated_step(resume.repeats, step)
             if self._stage is _CaptureStage.SEARCHING:
@@ -182,6 +195,7 @@ class Capture:
         if self._stage is _CaptureStage.LEFT or not self._is_inside(innermost):
             raise RefusalError(f"the script trains outside the loop at {loop.nest.levels[0].place} too")
 
+        # Warn if the start of the epoch, which a resume would run again, has written a file.
         if loop.prologue is not None:
             loop.prologue.report()
         # Before the first safe point there is no saver, and a trace is needed to create it.
@@ -204,14 +218,18 @@ class Capture:
         """
         with self._guard:
             loop = self._loop
+            # `reach` holds on to the frame, and returns whether the state can be taken there.
             can_save = frame is not None and feeders is not None and loop.state.reach(frame, feeders)
             if loop.saver is not None:
+                # The ordinary case. The ranks agree on whether `_end_step` may save.
                 loop.saver.arrive(can_save=can_save)
             elif self.on_all_ranks(can_save) and frame is not None:
+                # This is the first safe point. Create the saver, and the plan by which a restart finds the loop.
                 planned = loop.begin(frame, self._start.arguments, self._search.steps_before)
                 self.files.recorder.begin(planned.training)
                 self._stage = _CaptureStage.SAVING
             elif self._training.step > self._search.steps_before + MAX_SEARCHED_STEPS:
+                # Every trace so far has ended without a safe point.
                 raise RefusalError(f"the loop at {loop.nest.levels[-1].place} always ends after one step")
         self._end_step()
 
@@ -252,6 +270,7 @@ class Capture:
             self._resume.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
     def found_no_state(self) -> None:
+        """Go on like a first attempt, because the restart has found no state to resume from."""
         self._stage = _CaptureStage.SEARCHING
 
     def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
@@ -265,7 +284,8 @@ class Capture:
         loop.state.reach(frame, feeders)
         loop.begin_after_resume(resume.plan.training, resume.values, resume.restored)
 
-        self.files.recorder.begin(resume.plan.training)
+        self.files.recorder.begin(resume.plan.training)  # `training` is the training's id
+        # A file is *ahead* if the earlier attempt changed it after the saved step. The loop must not read one.
         self.files.ahead.begin(step, resume.refuse, Exemptions().covers)
         with self.tracker.paused():  # these file operations are not the script's
             loop.record_plan(resume.plan)
@@ -280,7 +300,10 @@ class Capture:
     # Ending
 
     def _poll(self, at_boundary: bool) -> None:
-        """Between steps, notice that the script has left the nest. Otherwise, check that a stop is not overdue."""
+        """Notice that the script has left the nest, or that a requested stop is overdue.
+
+        The former is checked between steps, `at_boundary`, and the latter from the watcher thread.
+        """
         if self._stage is not _CaptureStage.SAVING:
             return
         if at_boundary:
@@ -324,10 +347,12 @@ class Capture:
             self._release(failed=failed)
 
     def script_ended(self, error: BaseException | None) -> None:
-        if self.rank.child:
+        """Clean up, and find out whether the script's end means that its resume has failed."""
+        if self.rank.child:  # a process that the rank has forked
             return
         if self._stage is _CaptureStage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
+        # A file that is ahead may have caused the error, as when `mkdir` finds the folder of a later step.
         if (declined := self.files.ahead.explain(error)) is not None:
             exits.refuse_resume(self.rank, declined)
         self._leave(failed=isinstance(error, Exception))
@@ -337,7 +362,7 @@ class Capture:
         """Let go of the script's objects. This starts no collective."""
         self._tracer.disarm()
         self.passes.is_on = False
-        ddp_buckets.forget_early()
+        ddp_buckets.forget_early()  # the recordings of DDP's bucket order refer to the models
         if self._captured is not None:
             self._captured.release(failed=failed)
 

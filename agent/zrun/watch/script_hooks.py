@@ -18,7 +18,7 @@ class ScriptHooks:
         self.preparing: list[Callable[[list[str]], object]] = []
         """Called with the script's own arguments, once the features of the hook table are installed."""
         self.extra_arguments: Callable[[], list[str]] = list
-        """Returns the arguments that this attempt adds."""
+        """Returns the arguments that this attempt adds. By default there are none."""
         self.starting: list[Callable[[list[str]], object]] = []
         """Called with all its arguments, just before the script runs."""
         self.code_editors: list[Callable[[CodeType], CodeType]] = []
@@ -26,7 +26,7 @@ class ScriptHooks:
         self.surrounding: list[AbstractContextManager[None]] = []
         """The context managers within which the script runs."""
         self.workers_have_stepped: Callable[[], bool] = bool
-        """Returns whether a process that the script has started has taken a step."""
+        """Returns whether a process that the script has started has taken a step. The default returns False."""
         self.refusal: Callable[[BaseException | None], BaseException | None] = lambda _: None
         """Gets the error that has ended the script, if any. Returns the error to report in its place, if any."""
         self.failed: list[Callable[[BaseException], object]] = []

@@ -116,6 +116,7 @@ class Client:
         if should_retry(outcomes[0]):
             from tenacity import Retrying, retry_if_result  # only now, to keep commands such as `zrun status` fast
 
+            # Repeat `try_elsewhere` while `should_retry` holds for its outcome. A referral is followed without a pause.
             retrying = Retrying(
                 retry=retry_if_result(should_retry),
                 wait=lambda _: 0.0 if _leader_in(outcomes[-1]) else RETRY_DELAY_S,

@@ -1,7 +1,15 @@
 """Defines the name, type and description of every job.yaml field.
 
 The parser, error messages, JSON schema and docs/reference/job-yaml.md derive from this table.
-Defaults are in spec/job.py.
+Defaults are in spec/job.py. `JOB`, near the end, is the top level of the file.
+
+A `Block` is a YAML mapping that fills one struct of spec/job.py. Each `Field` in it has a name, a type and a
+description. A fourth argument lists the struct's attributes if they are not named after the field: `nodes: 2:4` sets
+`nodes_min` and `nodes_max`. Three functions modify a type:
+
+    unset(TEXT)              the value is None if the job leaves the field out
+    or_word(STEPS, "off")    the word is accepted too, and stands for None or for a third argument
+    explicit(type, default)  the value is a pair, whose second item says whether the job has set the field
 """
 
 from typing import Any, Final
@@ -70,6 +78,7 @@ class Match(Block):
         )
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
+        """Parse `{exit_code: 75}` to `(75, None, None, None)`. After a mistake, add it to `problems` and return BAD."""
         values = self.collect(node, path, problems)
         if values is BAD:
             return BAD
@@ -80,6 +89,7 @@ class Match(Block):
         return tuple(values.get(field.targets[0]) for field in self.fields)
 
     def show(self, value: Any) -> Any:
+        """Turn the tuple back into its mapping."""
         return {
             field.name: field.kind.show(part)
             for field, part in zip(self.fields, value, strict=True)

@@ -57,4 +57,5 @@ def _count_program_words(run: list[str]) -> int:
     """Return how many words name the script or module, which zrun itself has to find."""
     if run[:1] == ["-m"]:
         return 2
+    # A first word such as `TOKEN=abc` is no program, and may hold a secret.
     return 0 if not run or "=" in run[0] else 1

@@ -1,4 +1,4 @@
-"""The request of `zrun profile`, which `Stacks` carries, and the agent's replies."""
+"""The request of `zrun profile`, which travels to an agent inside a `Stacks` message, and the agent's replies."""
 
 from typing import Final, Literal
 

@@ -35,13 +35,14 @@ def networks() -> dict[str, str]:
 def choose_address(address: str, known: Mapping[str, str], variables: Mapping[str, str]) -> str:
     """Return this node's address on an interface that the user chose for gloo or NCCL, or else `address`.
 
-    Other networks may be closed to everything but the rendezvous port.
+    Other networks may be closed to everything but the rendezvous port. `known` is the result of `networks`.
     """
     own = {name: ipaddress.ip_interface(text).ip for name, text in known.items()}
     usable = {name: str(ip) for name, ip in own.items() if not ip.is_loopback and (ip.version == 6) == (":" in address)}
 
     gloo = variables.get(GLOO, "")
     nccl = variables.get(NCCL, "")
+    # Gloo's variable lists exact names, which NCCL's syntax marks with "=".
     chosen = _match(f"={gloo}", usable) or _chosen_for_nccl(nccl, usable, address)
     addresses = [usable[name] for name in chosen]
     return addresses[0] if addresses and address not in addresses else address

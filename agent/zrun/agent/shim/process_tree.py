@@ -38,6 +38,7 @@ HURRY_S: Final = 0.2
 """After this long, killed low-priority processes get normal priority so that they can exit."""
 QUICK_S: Final = 0.005
 STRAYS_S: Final = 5.0
+"""How long *strays*, the processes that outlive the ranks, get to end by themselves."""
 WITH_CGROUP: Final = "cgroup"
 WITHOUT_CGROUP: Final = "session and mark"
 
@@ -49,6 +50,7 @@ def should_give_up(states: Iterable[str], waited_s: float) -> bool:
 
 
 def _state(proc: Proc) -> str:
+    """Return the letter of the process's state in /proc, or X (dead) if it has gone."""
     stat = procfs.read_stat(proc.pid)
     return stat.state if stat is not None else "X"
 
@@ -100,7 +102,10 @@ class ProcessTree:
         """Processes that survived the last kill."""
 
     def begin(self, *, grouped: bool) -> str:
-        """Start tracking, after the inherited processes are gone. Return the name of the tracking method."""
+        """Start tracking, after the inherited processes are gone. Return the name of the tracking method.
+
+        With `grouped`, the job gets its own cgroup if the system allows that.
+        """
         # Remove the cgroups of previous shims, and keep track of those that cannot be removed.
         earlier = [group for group in self._groups if not group.remove()]
         self._cgroup = cgroup.make(f"zrun-{self._job}-{self._boot}") if grouped else None
@@ -141,7 +146,7 @@ class ProcessTree:
         self._leftovers.add_temp_dir(Path(folder))
 
     def reaped(self, pid: int) -> None:
-        """Record an adopted orphan, which may exit before the next scan."""
+        """Note the start time of an orphan that the shim is reaping. It may have lived too briefly for any scan."""
         if (stat := procfs.read_stat(pid)) is not None:
             self._start_times[pid] = stat.started
 
@@ -151,7 +156,10 @@ class ProcessTree:
         self._write()
 
     def _scan(self, *, closely: bool) -> str:
-        """Scan and return an error message, if any. A scan error must neither fail the job nor prevent a kill."""
+        """Note what the job's processes use. With `closely`, search the whole machine for them, as before a kill.
+
+        Return an error as a message, and otherwise "". It must neither fail the job nor prevent a kill.
+        """
         try:
             procs = self._find_all() if closely else self._find_near()
             for folder in self._own_folders(self._boot):
@@ -212,6 +220,7 @@ class ProcessTree:
         """Give the processes that outlive the ranks STRAYS_S to end, as libraries' helpers do. Describe the rest."""
         until = time.monotonic() + STRAYS_S
         while True:
+            # The processes that `watch` follows, their descendants and the rendezvous store are not strays.
             watched_pids = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
             others = [proc for proc in self._find_near() if proc.pid not in watched_pids]
             strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
@@ -230,7 +239,7 @@ class ProcessTree:
     def _kill(self, watch: ChildWatch) -> set[Proc]:
         """Kill all processes and return the survivors. Known unkillable ones are not waited for again."""
         began = time.monotonic()
-        watch.expect_none()
+        watch.expect_none()  # stop looking out for new ranks
         while True:
             procs = self._find_all()
             waited_s = time.monotonic() - began
@@ -247,6 +256,7 @@ class ProcessTree:
                 _raise_priority(procs)
 
             time.sleep(QUICK_S)
+            # Stand in for the shim's main loop: note the time, and reap and report the processes that have exited.
             watch.woken_unix = time.time()
             watch.turn(watch.all_pidfds())
             self._keep_alive()

@@ -34,9 +34,9 @@ _NO_DATA: Final = (type, ModuleType, threading.Thread, *FUNCTIONS)
 
 
 class _Scan(Walker):
-    """One look at some globals. It leaves out the objects that are `saved`.
+    """Walks some globals once, and fills `entries` with a comparable summary of each value that it reaches.
 
-    The Walker asks `items` and `members` what to enter, and `of_tensor` and `of_object` for fingerprints.
+    It leaves out the objects in `saved`, whose changes do no harm because zrun saves them.
     """
 
     max_items = 8
@@ -45,9 +45,11 @@ class _Scan(Walker):
     def __init__(self, saved: Iterable[Any]) -> None:
         super().__init__()
         self.entries: dict[str, Any] = {}
-        """What is compared, by path."""
-        numpy_global_generator = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")  # the TrainState has it
+        """The summaries by path, such as `{"lib.config.calls": "3"}`."""
+        # zrun always saves NumPy's global generator.
+        numpy_global_generator = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")
         self._saved = {id(part) for value in (*saved, numpy_global_generator) for part in (value, dict_of(value))}
+        """The ids of the saved objects, and of their `__dict__`s."""
 
     def run(self, roots: Iterable[tuple[str, Any]]) -> None:
         for entry in self.walk(self._watched(roots).items()):
@@ -55,6 +57,7 @@ class _Scan(Walker):
             if type(value) in SCALARS:
                 self.entries[entry.path] = repr(value)
             elif isinstance(value, CONTAINERS) and id(value) not in self.paths:
+                # `paths` has the values that the Walker has entered, so a container with two names is recorded once.
                 self._add_container(entry.path, value)
             elif _is_numerical(value):
                 self.entries[entry.path] = self.fingerprint(value)
@@ -63,8 +66,9 @@ class _Scan(Walker):
         """Record a container's length and numbers if it holds numbers, and the strings of a small dict."""
         items = items_of(container, _LOOKED_AT_ITEMS)
         numbers = [item for _, item in items if type(item) in _NUMBERS]
-        is_history = bool(numbers) or any(_is_numerical(item) for _, item in items[:1])
-        self.entries[path] = repr([len(container), numbers]) if is_history else ""
+        holds_numbers = bool(numbers) or any(_is_numerical(item) for _, item in items[:1])
+        # A list of losses that grows is a change. A list of handlers that grows is none, so its summary is constant.
+        self.entries[path] = repr([len(container), numbers]) if holds_numbers else ""
         if isinstance(container, dict) and len(container) <= _LOOKED_AT_ITEMS:
             self.entries |= {f"{path}[{key}]": item for key, item in items if type(key) is type(item) is str}
 
@@ -72,6 +76,8 @@ class _Scan(Walker):
         """Filter (name, value) pairs: drop what is no data, is saved anyway, or is named like a cache or a registry."""
         data = ((key, member) for key, member in pairs if _is_data(member) and id(member) not in self._saved)
         return {key: member for key, member in data if type(key) is not str or not _BOOKKEEPING.search(key)}
+
+    # Overrides of the Walker. `items` and `members` say what to follow in a value, and the others give fingerprints.
 
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         items = super().items(entry)
@@ -82,6 +88,7 @@ class _Scan(Walker):
         return members and self._watched(members.items())
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
+        # The Walker reads a sample of the values, which would wait for a GPU. There, use the version counter.
         return super().of_tensor(tensor) if tensor.is_cpu else (tensor.shape, digests.version_of(tensor))
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
@@ -120,6 +127,7 @@ class LibraryGlobals:
 
 
 def _data_of_module(module: str, members: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the value of a module's global data, and of the attributes of the classes that it defines."""
     for name, value in members.items():
         if issubclass(type(value), type) and vars(value).get("__module__") == module:
             data = frames.data_of_class(value)

@@ -7,9 +7,6 @@ then stops saving the loop.
 
     scope    the variables of one frame, module or class
     path     the way from a scope to a value, such as `main.trainer.history[loss]`
-    late     said of the variables that the training loops assign, which a restart's set-up may not make
-    held     the models, the optimizers and their tensors, whose memory the TrainState saves
-    header   the expression after `in` of a training loop; the caller checks that the values it names do not change
 """
 
 from collections.abc import Collection, Mapping
@@ -40,17 +37,22 @@ _WATCHED_ITEMS: Final = 16
 _ADDRESS: Final = 1 << 40
 """A larger key is probably the result of id() or data_ptr()."""
 _MAY_BE_READINGS: Final = frozenset({int, float, datetime})
+"""The types that a reading of a clock can have, as in `start = time.time()`."""
 _NOT_ENTERED: Final = frozenset({Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM})
 """The kinds of value that the Walker may not enter by itself."""
 
 
 class Watched(NamedTuple):
-    """A place whose name a loop's header mentions."""
+    """A variable, attribute or key whose name appears in a training loop's *header*, the expression after `in`.
+
+    For `for epoch in range(args.epochs)`, one is `epochs`. The caller checks that such values do not change.
+    """
 
     path: str
     name: str
     is_variable: bool
     is_late: bool
+    """It is a variable that the training loops assign."""
 
 
 class _Children(NamedTuple):
@@ -64,12 +66,14 @@ class _Children(NamedTuple):
 class GraphSurvey(Walker):
     """One walk over the script's variables. Call `run` once.
 
-    A value gets its index when its holder is described, and its node when the walk reaches it. The variables that the
-    loops assign come last, so that a value's path is one that the set-up has too, if there is such a path.
+    A value gets its index when its holder is described, and its node when the walk reaches it.
 
     For `losses = [0.5, best]`, the base class, Walker, yields an *entry* with the list and its path. The list's node
     gets the items `[0.5, [7]]`, which reserves node 7 for `best`. The Walker then asks what the list holds, and later
     yields `best`.
+
+    `held` has the ids of the models, the optimizers and their tensors, whose memory the TrainState saves. `names` are
+    those in the loops' headers.
     """
 
     max_depth = 256
@@ -90,10 +94,12 @@ class GraphSurvey(Walker):
         self._history = history
         """What earlier surveys have seen. The first of them is the *baseline*, and saves nothing."""
         self._contents = Contents(history, self.graph)
+        """Records the data of tensors, arrays and large containers."""
         self._held = held
         self._viewer = Viewer(history.own, held)
         self._exemptions = Exemptions()
-        self._signal_flags = readings.names_in_signal_handlers(history.own)
+        """The paths that the user has declared transient."""
+        self._signal_flags = readings.names_in_signal_handlers(history.own)  # `own` is the script's own code
 
         self._indexes: dict[int, int] = {}
         """The index of each value's node, by the value's id."""
@@ -105,6 +111,9 @@ class GraphSurvey(Walker):
     def run(self, scopes: list[Scope]) -> Graph:
         """Describe the scopes. Raises RefusalError."""
         history = self._history
+        # A variable is *late* if the training loops assign it, or its scope has appeared since the baseline. A
+        # restart's set-up may not make those. They are walked last, so that a value with several paths gets one that
+        # the set-up has too.
         early: list[tuple[str, Any]] = []
         late: list[tuple[str, Any]] = []
         for scope in scopes:
@@ -128,7 +137,10 @@ class GraphSurvey(Walker):
         return self.graph
 
     def _link_parts(self) -> None:
-        """Record which nodes are also inside data of which only a digest is saved."""
+        """Record which nodes are also inside data of which only a digest is saved.
+
+        For example, a variable may refer to one record of a large dataset that never changes.
+        """
         for node, value in zip(self.graph.nodes, self.values, strict=True):
             if node["kind"] in DIGESTED and (shared_parts := parts.find(value, self._indexes)):
                 node["parts"] = shared_parts
@@ -186,6 +198,7 @@ class GraphSurvey(Walker):
         value = entry.value
         node = self.graph.nodes[index]
         node["path"] = entry.path
+        # A large text or container that training has not changed is saved only as a digest, and is not entered.
         if (digest := self._contents.digest_if_unchanged(entry)) is not None:
             node |= {"kind": Kind.UNCHANGED, "shape": atoms.name_of(type(value)), "content": digest}
             return
@@ -204,9 +217,12 @@ class GraphSurvey(Walker):
             self._note_object(node, index, value)
         elif view.kind is Kind.PASS:
             self.passes.append((node, value))
+
+        # Refuse a value that a resume could not create again, such as a closure that the training has made.
         self._history.check_can_be_made(entry.path, value, view, is_late=self._contents.is_late)
         self._link(entry, node, view)
         if view.kind is Kind.LIST:
+            # Let the history see whether training changes the list's atoms. Its other items have their own nodes.
             atomic = [None if graph.is_node(item) else item for item in node.get("items", ())]
             self._history.note(entry.path + graph.CONTENT, bulk.digest(atomic))
 
@@ -235,15 +251,17 @@ class GraphSurvey(Walker):
             self._children[id(entry.value)] = _Children(items, members)
 
     def _link_items(self, node: Node, view: View) -> list[tuple[Any, Any]]:
+        """Store a sequence's items in its node. Return (position, item) for those that the walk must follow."""
         if not view.items:
             return []
-        if PLAIN.issuperset(map(type, view.items)):
+        if PLAIN.issuperset(map(type, view.items)):  # a shortcut for atoms that need no encoding
             node["items"] = list(view.items)
             return []
         node["items"] = [self._reference(item) for item in view.items]
         return [(position, item) for position, item in enumerate(view.items) if graph.is_node(node["items"][position])]
 
     def _link_keyed_items(self, node: Node, view: View) -> list[tuple[Any, Any]]:
+        """Store a mapping's keys and items in its node. Return (label, value) for those that the walk must follow."""
         assert view.keys is not None
         node["keys"] = [self._reference(key) for key in view.keys]
         node["items"] = []
@@ -262,6 +280,7 @@ class GraphSurvey(Walker):
         return items
 
     def _link_members(self, node: Node, view: View, owner: Any) -> dict[str, Any]:
+        """Store the attributes of `owner` in its node. Return those that the walk must follow."""
         if not view.members:
             return {}
         node["members"] = {
@@ -272,7 +291,8 @@ class GraphSurvey(Walker):
     def _named_reference(self, node: Node, name: str, value: Any, owner: Any) -> Any:
         """Return the reference for the attribute `name` of `owner`. With no `owner`, `name` is a key of a dict.
 
-        Transient values and the flags of signal handlers get LEFT, so that a restarted script keeps its own.
+        Transient values and the flags of signal handlers are not saved. Their marker, LEFT, has a restore leave the
+        restarted script's own value in place.
         """
         path = graph.child_path(node, name, is_member=owner is not None)
         kind = type(value)
@@ -282,6 +302,7 @@ class GraphSurvey(Walker):
         if is_declared or is_flag or self._exemptions.covers(path, type(owner)):
             return graph.LEFT
 
+        # A value such as `start = time.time()` is saved as its distance from the clock's present reading.
         if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
             return {graph.CLOCK: [clock, offset_s(clock, value)]}
         if name in self._names:
@@ -309,6 +330,6 @@ class GraphSurvey(Walker):
     def of_object(self, value: Any, *_: Any) -> str | None:
         """Return the fingerprint of a watched object.
 
-        A header depends on other objects than models through their attributes, which are watched by name.
+        Only a model has one. For `range(args.epochs)`, `args` needs none, because `epochs` is watched by itself.
         """
         return MODEL if id(value) in self._held and isinstance(value, torch.nn.Module) else None

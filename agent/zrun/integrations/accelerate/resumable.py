@@ -225,8 +225,10 @@ class Resumable:
         if chosen.path is not None and chosen.seal is not None:
             accelerator.load_state(str(chosen.path))
             self.step = chosen.step
+            # `_save_now` has stored each rank's position. The ranks read in step, so rank 0's serves for all.
             self.epoch, self._batches_done = chosen.seal.facts["ranks"][0]
 
+        # A resume goes on with the checkpoint's seed. A new training takes the one that torch has now.
         sealed.take_seed(chosen, torch.initial_seed())
         # Restore what `load_state` omits: DDP's buckets, and then the modules' flags and non-persistent buffers.
         sealed.begin(chosen, [ddp for model in accelerator._models for ddp in ddp_of(model)])  # noqa: SLF001
@@ -234,6 +236,7 @@ class Resumable:
         optimizers = getattr(accelerator, "_optimizers", ())
         sealed.track_models(chosen, lambda: [ModelChanges(model, optimizers) for model in models])
 
+        # With `rng: derived`, zrun seeds each epoch's shuffle, which is therefore the same after a resume.
         if not sealed.derived:
             sealed.warn("with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived")
         if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
@@ -246,6 +249,7 @@ class Resumable:
         self._track(lambda steps: steps.on_train_begin(self.step, total, Script.PLAIN))
 
     def _choose(self) -> Selection:
+        """Choose the newest complete checkpoint in the folder. The selection has no `path` if there is none."""
         sealed = self._sealed
         settings = sealed.context.settings
         if settings.resume == "never":
@@ -258,6 +262,7 @@ class Resumable:
         # there is no job, so any checkpoint in the folder will do. A `reader` verifies every byte, not only the sizes.
         chosen = sealed.choose(source, None if job else source, _describe_missing_seal, reader=self._is_writer())
 
+        # Do not start from step 0 among another job's checkpoints, unless the user has asked for that with --fresh.
         if chosen.path is None and job and not settings.fresh:
             other_jobs = sealed.consensus.broadcast_from_rank_zero(
                 sorted({_job_of(candidate.path) for candidate in candidates} - {""})
@@ -277,14 +282,14 @@ def _describe_missing_seal(_: Path) -> str | None:
 
 def _find_added(checkpoint: Path) -> list[str]:
     """Return the files in a checkpoint that its seal does not list."""
-    sealed = seal_of(checkpoint)
+    stored_seal = seal_of(checkpoint)
     known_paths = {seal.seal_path(checkpoint)}
-    if sealed:
-        known_paths.update(checkpoint / file.path for file in sealed.files)
+    if stored_seal:
+        known_paths.update(checkpoint / file.path for file in stored_seal.files)
     files = (path for path in checkpoint.rglob("*") if path.is_symlink() or not path.is_dir())
     return sorted(str(path.relative_to(checkpoint)) for path in files if path not in known_paths)
 
 
 def _job_of(path: Path) -> str:
     """Return the id of the job that wrote a checkpoint, or "" if it has no readable seal."""
-    return sealed.job if (sealed := seal_of(path)) is not None else ""
+    return stored_seal.job if (stored_seal := seal_of(path)) is not None else ""

@@ -60,14 +60,17 @@ def find_defect(path: Path) -> str | None:
     """Return the defect of a checkpoint without a seal, or None. Raises OSError."""
     if not reads.exists(path):
         return "it does not exist"
-    if reads.exists(path / "latest"):  # DeepSpeed writes it last, but it may be left from a save that this one replaces
+    # DeepSpeed's folder. It writes `latest` last, but that may be left from an earlier save, so check the other files.
+    if reads.exists(path / "latest"):
         files = [file for folder in reads.list_folder(path) for file in reads.list_folder(folder)]
         states = [file for file in files if file.name.endswith("_states.pt")]
         is_complete = states and all(map(reads.is_complete_zip, states))
         return None if is_complete else "a file of DeepSpeed is missing or truncated"
+    # A sharded checkpoint, as FSDP writes it.
     if reads.is_folder(path):
         complete = reads.exists(path / ".metadata") or reads.exists(path / "meta.pt")
         return None if complete else "its metadata is missing: the save was interrupted"
+    # An ordinary checkpoint is one file of `torch.save`, which is a zip archive.
     return None if reads.is_complete_zip(path) else "it is truncated"
 
 

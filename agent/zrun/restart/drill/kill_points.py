@@ -11,9 +11,15 @@ from typing import Final
 
 from zrun.core import env
 
-POINTS: Final = ("copy", "write", "fsync", "part", "manifest", "rename", "prune")
-"""After the copy; in the middle of the file; before its fsync; when this rank's part is on disk; before the manifest is
-written; before the folder has its final name; before old checkpoints are removed."""
+POINTS: Final = (
+    "copy",  # after the copy
+    "write",  # in the middle of the file
+    "fsync",  # before the file's fsync
+    "part",  # when this rank's part is on disk
+    "manifest",  # before the manifest is written
+    "rename",  # before the folder has its final name
+    "prune",  # before old checkpoints are removed
+)
 _arrived: Final[dict[str, int]] = {}
 _listeners: Final[list[Callable[[str], None]]] = []
 

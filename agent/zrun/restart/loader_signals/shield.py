@@ -1,7 +1,11 @@
-"""Has this process ignore SIGTERM, unless END_SIGNAL comes with it.
+"""Keeps a scheduler's SIGTERM from ending a DataLoader's worker, or the server of a multiprocessing Manager.
 
-Python cannot see who has sent a signal, so the rank sends END_SIGNAL along with its own SIGTERM. The action that
-SIGTERM had moves to END_SIGNAL. That action is native, and also ends a worker that is stuck with the GIL held.
+Slurm sends SIGTERM to every process of a job, but the rank needs batches until it has saved. The rank itself must
+still be able to end its workers. Python cannot see who has sent a signal, so the rank sends END_SIGNAL along with its
+own SIGTERM (hooks.py). It also starts these processes with SIGTERM blocked, which protects them until they get here.
+
+The *shield* moves SIGTERM's action to END_SIGNAL. That action is native, and so also ends a worker that is stuck with
+the GIL held.
 
 SIGTERM gets a native handler that does nothing. To block or ignore it would be simpler, but the programs that a dataset
 starts would inherit that, and `Popen.terminate` could not end them.
@@ -46,7 +50,8 @@ def shield_worker() -> None:
 
     handling._set_worker_signal_handlers = set_handlers_and_shield
 
-    # Under the sharing strategy file_system, the first call of either method starts torch_shm_manager.
+    # Under the sharing strategy file_system, the first call of either method below starts the process
+    # torch_shm_manager. That must survive SIGTERM too, so it inherits a block. It exits once its clients have gone.
     storage = sys.modules["torch"].UntypedStorage
     share = storage._share_filename_cpu_
     create = storage._new_using_filename_cpu
@@ -65,9 +70,13 @@ def shield_manager() -> None:
 
 
 class _Shield:
-    """Keeps SIGTERM's own action while it is up, and gives that back to a forked child.
+    """Switches this process's signal actions between two settings.
 
-    It steps aside once the script sets an action for SIGTERM in this process, as in a `worker_init_fn`.
+    - After `put_up`, SIGTERM does nothing, and END_SIGNAL does what SIGTERM did.
+    - After `step_aside`, END_SIGNAL does nothing. This is for a script that sets its own handler for SIGTERM, as in a
+      `worker_init_fn`: that handler alone then decides.
+
+    A child that this process forks gets SIGTERM's original action back.
     """
 
     def __init__(self) -> None:

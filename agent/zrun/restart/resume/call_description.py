@@ -27,7 +27,11 @@ _USER_CODE: Final = user_code.UserCode(
 
 
 def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:
-    """Describe the `train()` or `fit()` call that is on the stack. `rates` are its main hyperparameters."""
+    """Describe the `train()` or `fit()` call that is on the stack.
+
+    `directory` is its output folder, `rates` are its learning rates, and `arguments` are the framework's settings.
+    `requested` is the checkpoint from which the script asks to resume, if any.
+    """
     frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
     site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
 
@@ -41,6 +45,7 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     shapes_digest = _digest(shapes)
     in_loop = any(map(_in_loop, frames))
 
+    # The description is stored on disk, so leave out any setting that contains a secret.
     secrets = Redactor(env.select(current_rank().settings.secrets).values())
     defining_settings = {
         name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)
@@ -63,7 +68,11 @@ def _digest(description: object) -> str:
 
 
 def _digest_lines(frames: Iterable[FrameType]) -> str:
-    """Identify lines by their text, and equal ones in a file by their order and number. "" if a source is missing."""
+    """Return a digest of the frames' current lines, or "" if a source is missing.
+
+    It survives an edit that only moves the lines, because it uses no line numbers. The second of three equal lines is
+    described as `("train.py", "trainer.train()", 2, 3)`.
+    """
     described = []
     for frame in frames:
         file = frame.f_code.co_filename
@@ -79,14 +88,15 @@ def _digest_lines(frames: Iterable[FrameType]) -> str:
 def _in_loop(frame: FrameType) -> bool:
     """Return whether the call that `frame` is making stands inside a loop.
 
-    A comprehension among the call's arguments is no loop around it. Python 3.10 has no columns to tell that.
+    The test is whether the call ends within a loop's source text. That takes columns: in `fit([x for x in data])`, the
+    call ends on the comprehension's line, but after it. Python 3.10 has no `co_positions`, so there only lines count.
     """
-    kinds = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
+    loop_types = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
     # There is one position for each two bytes of bytecode: its first and last line, and its first and last column.
-    _, line, _, column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
-    call_end = (line or frame.f_lineno, column or 0)
+    _, end_line, _, end_column = next(islice(positions, frame.f_lasti // 2, None), (None,) * 4)
+    call_end = (end_line or frame.f_lineno, end_column or 0)
 
     nodes = ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename))))
-    loops = (node for node in nodes if isinstance(node, kinds))
+    loops = (node for node in nodes if isinstance(node, loop_types))
     return any((loop.lineno, 0) <= call_end <= (loop.end_lineno or 0, loop.end_col_offset or 0) for loop in loops)

@@ -11,17 +11,20 @@ from zrun.watch.steps.training import training_of
 
 
 class ExtraSaver(Saver):
-    """Has the framework save for a stop or a save request, `after` the saver of zrun's own state has saved.
+    """Has the framework write a checkpoint when a stop or a save is requested.
 
-    It shares that saver's error guard and its connections to the other ranks. zrun's state already serves the request,
-    so a failure here is only a warning.
+    `after` is the saver of zrun's own state, which runs first. This one borrows its error guard and its connections to
+    the other ranks. zrun's state already serves the request, so a failure here is only a warning.
     """
 
-    acts_unasked = False
+    acts_unasked = False  # it makes no periodic saves
 
     def __init__(self, rank: RankContext, make_adapter: Callable[[], SaveAdapter], *, after: Saver) -> None:
         self.step: int | None = None
-        """The framework's number of the completed step, or None if it has saved that step anyway."""
+        """The completed step as the framework counts it, or None if the framework has already saved that step.
+
+        ManagedTraining sets this before each safe point.
+        """
         self.guard = after.guard
         self._rank = rank
         self._make_adapter = make_adapter
@@ -44,6 +47,7 @@ class ExtraSaver(Saver):
         if not outcome.path:
             return SaveStatus.NOT_SAVED
         if rank.rank == 0:
+            # Report the save under the job's step number, which may differ from the framework's.
             announce(rank, training_of(rank).step, outcome.path)
             rank.say(f"the framework's own checkpoint of step {step} is {outcome.path}")
         return SaveStatus.SAVED

@@ -1,9 +1,14 @@
-"""The exchanges in which ranks learn who holds equal shards, and in which rank 0 learns who stores what.
+"""Finds the shards that are equal on several ranks, so that a save stores each of them only once.
 
-A rank sends and receives only what concerns its own shards. zrun.state.tensors.planner makes the decisions.
+Each rank sends rank 0 what it knows of its own shards. There a `Judge` (zrun.state.tensors.planner) compares them, and
+each rank gets back only what concerns it.
 
-A *part* is what one rank holds (zrun.state.parts). A *unit* is a set of its shards that are distributed alike, and are
-compared together to keep the messages small (zrun.state.tensors.families).
+A *part* is the state of one rank. In a running job, each process holds one part, so all the lists "for each part"
+below have one item. `Parts` carries the messages: `collect` gathers on rank 0, and `answer` calls a function on rank 0
+and scatters its result.
+
+A *unit* is a set of a part's shards that are distributed alike, such as the weights that DDP replicates. They are
+compared together to keep the messages small.
 """
 
 import hashlib
@@ -33,29 +38,26 @@ def compare_parts(
 
     The shards' tags say how they are replicated. `most_writers` limits how many ranks share the writing of equal
     shards, and `preferred` has the ranks to choose for that if possible.
-
-    `parts.collect` sends to rank 0, and `parts.answer` returns what its `Judge` replies. Their lists have an item for
-    each part, and in a running job a rank has only one.
     """
     # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
     judge = cache(partial(Judge, *_collect(parts, shards)))  # only rank 0 calls this
     unit_numbers = parts.answer(lambda: judge().units)
-    own = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
-    shared = parts.answer(lambda: judge().shared())
-    digests = digests_of([part.indices_in(units) for part, units in zip(own, shared, strict=True)])
-    for part, part_digests in zip(own, digests, strict=True):
+    own_parts = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
+    shared_units = parts.answer(lambda: judge().shared())
+    digests = digests_of([part.indices_in(units) for part, units in zip(own_parts, shared_units, strict=True)])
+    for part, part_digests in zip(own_parts, digests, strict=True):
         part.digests = part_digests
 
     # Round 2: one digest for each shared unit shows the units that differ between parts.
-    summaries = parts.collect([part.summaries(units) for part, units in zip(own, shared, strict=True)])
-    disputed = parts.answer(lambda: judge().disputed(summaries))
+    summaries = parts.collect([part.summaries(units) for part, units in zip(own_parts, shared_units, strict=True)])
+    disputed_units = parts.answer(lambda: judge().disputed(summaries))
 
     # Round 3: one digest for each shard of those units gives the verdicts, on who holds equal content.
-    details = parts.collect([part.details(units) for part, units in zip(own, disputed, strict=True)])
+    details = parts.collect([part.details(units) for part, units in zip(own_parts, disputed_units, strict=True)])
     answers = parts.answer(lambda: judge().verdicts(details))
     return [
         assign(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
-        for number, part, answer in zip(parts.own, own, answers, strict=True)
+        for number, part, answer in zip(parts.own, own_parts, answers, strict=True)
     ]
 
 
@@ -81,15 +83,17 @@ class _Part:
         return {unit: _summary(digests) for unit, digests in self.details(units).items()}
 
     def verdicts_by_shard(self, answer: Mapping[str, list[Any]]) -> list[Any]:
-        """The `answer` has for each unit either one verdict for all its shards, or one for each."""
+        """Turn the judge's verdicts by unit into a list with one for each shard."""
         by_index: dict[int, Any] = {}
         for unit, verdicts in answer.items():
+            # A unit has a verdict for each of its shards, or a single one, which `cycle` repeats for all.
             by_index.update(zip(self._members[int(unit)], cycle(verdicts)))
         return [by_index[index] for index in range(len(self.shards))]
 
 
 def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
     """A shard that is written under `name`, as the catalog lists it. None for an empty part of a tensor."""
+    # A tensor of 2 rows on 4 ranks leaves two of them with nothing to store. A tensor that is empty as a whole is kept.
     if 0 in shard.local and 0 not in shard.shape:
         return None
     # A shard gets another name if it is stored separately for its rank.
@@ -101,12 +105,12 @@ def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> 
 
     On rank 0, call the result to build the catalog. That may raise CheckpointError.
     """
-    return partial(build_catalog, *_collect(parts, [sorted(own) for own in stored]))
+    return partial(build_catalog, *_collect(parts, [sorted(part_shards) for part_shards in stored]))
 
 
 def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
     """Send rank 0 the shards' metadata in two halves: names and whole shapes, and then each part's offsets."""
-    condensed = [condense(own) for own in shards]
+    condensed = [condense(part_shards) for part_shards in shards]
     return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
 
 

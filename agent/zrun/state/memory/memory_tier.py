@@ -1,7 +1,8 @@
 """The memory tier of one rank: periodic snapshots in host memory that outlives the rank.
 
-A *slot* is the memory for one snapshot of one rank. The *cadence* chooses the steps, within a budget of time. A
-*capture* lists the live tensors without copying them. On several nodes, agents *mirror* each snapshot to another node.
+A *slot* is the memory for one snapshot of one rank. The *cadence* chooses the steps: at the job's fixed interval, or
+with `memory_every: auto` as often as a budget of time allows. A *capture* lists the live tensors without copying them.
+On several nodes, agents *mirror* each snapshot to another node.
 
 Each rank has two slots. A snapshot goes through these states:
 
@@ -13,27 +14,15 @@ Each rank has two slots. A snapshot goes through these states:
                 Only a sealed slot can be restored.
     confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
 
-With `auto` as the interval, a checkpoint of the same step borrows the snapshot and makes no copy of its own. A snapshot
-that needs a lent slot is postponed. If that lasts long, later checkpoints make their own copy.
-
-Under LoRA, a snapshot omits the base model once that has been compared with its files (disk/frozen.py). With `auto`,
-snapshots wait for this comparison, because a complete one would use up the budget of minutes. The first waits less.
-
 Invariants:
     A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
     snapshot on, a fault at any moment leaves one that is complete on every rank.
     A step that was inherited from an earlier attempt's memory stays intact until every rank has completed a newer one.
     Whether to meet and to capture follows from values that are equal on all ranks, so their collectives match.
 
-If the node's memory budget wants the slots back, a thread frees them as soon as no snapshot or save uses them, even in
-the middle of a step. To the other ranks, that looks like a failed copy.
-
 Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
 the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
 job then relies on its checkpoints.
-
-An attempt soon takes a snapshot of the step that it has restored, so that another fault does not lose it. That is
-needless if it found the step in the memory of its only node.
 """
 
 import threading
@@ -93,6 +82,7 @@ def open_memory_tier(
         return NoMemoryTier()
     ranks = this_node(origin.world_size).ranks
     files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
+    # `numbers` gathers one number from each rank. If any rank has no files for its slots, none takes snapshots.
     if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
         return NoMemoryTier()
     return MemoryTier(
@@ -104,7 +94,7 @@ class MemoryTier:
     """Takes one rank's snapshots, through the states that the module describes.
 
     `files` are the slots of the ranks on this node. `in_memory` says that the step `resumed` was restored from them.
-    `frozen` is given on all ranks or on none, and says what snapshots may omit.
+    `frozen` knows the frozen weights that snapshots may omit, such as LoRA's base model. All ranks have it, or none.
 
     After a step, the loop calls `step_done`, then `before_checkpoint` if it saves too, and `before_step` when it goes
     on. It ends with `finish`, or with `leave` after an exception.
@@ -127,28 +117,35 @@ class MemoryTier:
         self._checkpoints = checkpoints
         self._frozen = frozen
         self._frozen_in_comparison = frozen
-        """`frozen`, until the ranks know what to omit."""
+        """`frozen` while its weights are being compared with the files that they came from, and then None."""
 
         node = this_node(origin.world_size)
         threads = copy_threads(checkpoints.cores)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         self._exchange = SnapshotExchange(checkpoints.consensus, len(node.host_ranks), resumed, context.part(Spending))
+        """Holds the meetings, and measures how much training time the snapshots cost."""
         self._snapshots = Snapshots(files, origin, threads, resumed)
         self._fault_hold = FaultHold(context, self._snapshots)
+        """After a fault, has the agent wait for a snapshot that is under way before it kills this rank."""
         self._preparation = SlotPreparation(len(node.host_ranks), context.warn)
         self._guard = Guard("taking snapshots in memory", context.warn)
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
+        """Can copy a GPU's state during the next step, and times the following steps to learn what that costs."""
 
         self._warned: set[str] = set()
         self._captured: CapturedState | None = None
         """The state of the step just done, if a snapshot has captured it."""
         self._inherited_step = resumed if in_memory and node.nodes == 1 else None
-        """The step that an earlier attempt left in memory.
+        """The restored step, if it is already in memory and needs no new snapshot.
 
-        On several nodes it is snapshotted again, because only the current attempt's snapshots are mirrored.
+        Any other restored step soon gets one, so that another fault does not lose it. That includes a step in the
+        memory of several nodes, because only the current attempt's snapshots are mirrored.
         """
         self._lends_to_saves = context.settings.memory_every == "auto"
-        """Whether saves write from a snapshot. That can delay later ones, so an explicit interval rules it out."""
+        """Whether a checkpoint borrows the snapshot of its step, instead of making its own copy.
+
+        A snapshot that needs the lent slot must wait for the write, so a fixed interval rules this out.
+        """
         self._postponed_at: float | None = None
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
@@ -175,7 +172,7 @@ class MemoryTier:
 
     def is_due(self, step: int) -> bool:
         """Return whether `step_done` would try a snapshot. A loop that asks this may skip that call if it would not."""
-        self._exchange.step_done()
+        self._exchange.step_done()  # its timing needs every step's end, and a second call does nothing
         return self._cadence.due(step)
 
     def needs_step(self, step: int) -> bool:
@@ -183,7 +180,7 @@ class MemoryTier:
         return self.is_due(step) or self._overlap.is_on
 
     def checkpoint_lead_s(self, step: int) -> float:
-        """See MemoryCadence. Equal on all ranks."""
+        """Return how many seconds early a checkpoint should come, to use the snapshot of `step`. Equal on all ranks."""
         return self._cadence.checkpoint_lead_s(step)
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
@@ -201,7 +198,7 @@ class MemoryTier:
         self._snapshots.lent()  # called for its effect: it takes back the slot of a save that has ended
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
             self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
-        self._overlap.cancel_timing()
+        self._overlap.cancel_timing()  # the save's time would count as the snapshot's cost
         if self._captured is None or not self._lends_to_saves:
             return self._captured, None
         # The slot stays lent as long as the function returns True, that is while the save is running.
@@ -244,6 +241,8 @@ class MemoryTier:
         accelerators = devices.accelerators(self._train_state.parameters().values())
         self._exchange.await_devices(accelerators)
         self._device = next((device for device in accelerators if devices.has_streams(device.type)), None)
+
+        # If the previous snapshot is still being sealed, wait for it, unless this one may as well come a step later.
         can_come_later = occasion is Occasion.PERIODIC and self._context.settings.memory_every == "auto"
         if snapshots.sealing and not can_come_later:
             with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
@@ -270,12 +269,17 @@ class MemoryTier:
         return readiness
 
     def _awaits_comparison(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
-        """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
+        """Return whether to do without this snapshot, because a later one can omit the base model. Collective.
+
+        Under LoRA, snapshots omit the base model once it is known to equal its files (disk/frozen.py). A complete
+        snapshot before then would use up the time budget of several minutes.
+        """
         if self._frozen_in_comparison is None:
             return False
         if self._frozen_in_comparison.is_settled():
             self._frozen_in_comparison = None
             return False
+        # Until the first snapshot, a fault loses all new steps, so that one waits only for FIRST_DELAY_S.
         if self._cadence.is_first_late(step, measured, FIRST_DELAY_S):
             return False
         is_optional = occasion is not Occasion.NEEDED and self._context.settings.memory_every == "auto"
@@ -303,7 +307,8 @@ class MemoryTier:
         """
         cadence = self._cadence
         checkpoints = self._checkpoints
-        is_previous_sealed = measured.cost_s is not None  # on every rank
+        # The meeting reports a cost only if the previous snapshot has succeeded on every rank.
+        is_previous_sealed = measured.cost_s is not None
         if is_previous_sealed:
             self._snapshots.confirm()
         try:
@@ -325,10 +330,12 @@ class MemoryTier:
                 return
 
         cadence.taken(progress.step, measured)
+        # Pin the next slot only if its size is final, and the training lasts long enough to gain from faster copies.
         pins = self._frozen_in_comparison is None and cadence.pinning_pays(measured)
         self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
+        """Return the frozen shards that the snapshot leaves out."""
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
 
     def _prepare(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
@@ -352,6 +359,7 @@ class MemoryTier:
             return
 
         self._slots_allocated = True
+        # Measure what this snapshot costs the next steps, unless it had to allocate its slot.
         if snapshot.setup_s < _ALLOCATING_S:
             self._overlap.begin_timing()
         if self._context.heartbeat is not None:
@@ -398,7 +406,11 @@ class MemoryTier:
         self._context.remove_poller(self._fault_hold.poll)
 
     def _watch_budget(self, at_boundary: bool) -> None:
-        """A poller. Unpinning can block, so the slots are freed on a thread of their own."""
+        """Free the slots if the agent wants their memory back. To the other ranks, that looks like a failed copy.
+
+        The watcher thread polls this, even in the middle of a step. The training thread's calls, `at_boundary`, are
+        ignored. Unpinning can block, so the slots are freed on a thread of their own.
+        """
         if at_boundary or not self._slots_allocated or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
             return
         if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):

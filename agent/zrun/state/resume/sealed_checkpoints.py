@@ -12,7 +12,7 @@ A seal also holds these `facts`:
 
     "seed"         the seed from which the random numbers derive
     "arrivals"     the layout of DDP's buckets for each model, which affects the rounding of gradients
-    "ranks"        a value of the callback's for each rank
+    "ranks"        what each rank has passed to `saved`, such as its position in the data
     "rank_files"   the digest of each rank's file of module flags and non-persistent buffers, or None
 """
 
@@ -88,13 +88,16 @@ class SealedCheckpoints(Saver):
         self.consensus = Consensus(self.rank, self.world_size, lasting=True)
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
+        """Whether zrun seeds each epoch and step."""
         script_kinds_of(self.context).add(Script.SEALED)
         self._seeder = get_seeder()
+        """Seeds and skips the batches of DataLoaders."""
         self._training = training_of(self.context)
         self._bucket_orders: list[BucketOrder] = []
         self._sealed_step: int | None = None
         """The job's step of the newest sealed checkpoint."""
         self._models: list[ModelChanges] = []
+        """For each model, the tracker of its module flags, such as `requires_grad`, and its non-persistent buffers."""
         self._guard = Guard("saving of module flags and non-persistent buffers", self.context.warn)
 
     # Resume
@@ -102,7 +105,15 @@ class SealedCheckpoints(Saver):
     def choose(
         self, own: CheckpointList, requested: CheckpointList | None, find_defect: DefectCheck, *, reader: bool
     ) -> Selection:
-        """Select the checkpoint to resume from, and rename the damaged newer ones. See `select_checkpoint`."""
+        """Select the checkpoint to resume from, and rename the damaged newer ones.
+
+        Args:
+            own: The checkpoints in the folder into which this job saves. Those that it has sealed come first.
+            requested: The checkpoints from which the script asks to start, which may be any job's.
+            find_defect: Checks a checkpoint that has no seal.
+            reader: Whether this rank verifies every byte, and not only sizes. Set it on one rank per file system.
+
+        """
         verifier_of(self.context).use_model(None)  # forget the script's previous training
         chosen = select_checkpoint(self.consensus, own, requested, find_defect, reader=reader)
         if self.rank == 0:
@@ -126,6 +137,7 @@ class SealedCheckpoints(Saver):
         self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
         saved_buckets = facts.get("arrivals", [])
         for index, order in enumerate(self._bucket_orders):
+            # `resume` restores the layout. Like `obstacle`, it returns the reason if a resume cannot be exact.
             why_inexact = [order.obstacle()]
             if index < len(saved_buckets):
                 why_inexact.append(order.resume(saved_buckets[index]))
@@ -143,7 +155,10 @@ class SealedCheckpoints(Saver):
         return facts
 
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
-        """Call after `begin`. Restores what the framework's checkpoint omits, and saves it from now on."""
+        """Restore the module flags and buffers that the framework's checkpoint omits, and save them from now on.
+
+        Call it after `begin`. `models` creates their trackers. If that fails with nothing to restore, zrun only warns.
+        """
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
         # After a resume on more ranks, the added ones share the files of the earlier ones.
         saving_rank = self.rank % len(digests) if digests else 0
@@ -214,10 +229,12 @@ class SealedCheckpoints(Saver):
         return self in self._training.savers and self._training.pending_request() is not StopKind.NONE
 
     def end_step(self, step: int, *, last: bool = False) -> None:
-        """Make this the safe point of the framework's `step`, unless zrun's own state is saved at a later one.
+        """End the framework's `step`, and let the Training act on a request to save or stop.
+
+        If zrun saves its own state too, this does nothing: that saver ends the step later, at its own safe point.
 
         Raises:
-            SystemExit: See `Training.end_step`.
+            SystemExit: After the save for a requested stop.
 
         """
         if self._training.savers == [self]:
@@ -229,6 +246,7 @@ class SealedCheckpoints(Saver):
             extra_saves_of(self.context).take_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the framework has saved by now
+        """Tell the Training whether the completed step has a sealed checkpoint. This writes nothing."""
         return SaveStatus.SAVED if self._sealed_step == self._training.step else SaveStatus.NOT_SAVED
 
     def on_any_rank(self, own: bool) -> bool:

@@ -41,7 +41,10 @@ def only_writes_state(site: CallSite) -> bool:
 
 
 def _uses(site: CallSite, attribute: str) -> tuple[list[ast.AST], _Parents]:
-    """The nodes that directly contain `attribute` on this line."""
+    """Return the syntax nodes that use `.attribute` on this line, and the parent of every node in the file.
+
+    A use is the node around the attribute: the call in `run.batches()`, or the subscript in `run.state["best"]`.
+    """
     try:
         tree = ast.parse("".join(linecache.getlines(site[0])))
     except (SyntaxError, ValueError):  # edited since it was loaded
@@ -52,15 +55,21 @@ def _uses(site: CallSite, attribute: str) -> tuple[list[ast.AST], _Parents]:
 
 
 def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = ()) -> bool:
-    """Whether the value of `node` is only looped over. `followed` has the variables that are being checked."""
+    """Whether the value of `node` is only looped over, and nothing counts its items from 0.
+
+    `followed` has the variables that are already being checked, which ends the recursion for `data = tqdm(data)`.
+    """
     match parent := parents[node]:
         case ast.For() | ast.comprehension():
             return True
         case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
+            # `len(batches)` and a loop over `tqdm(batches)` are harmless. `enumerate(batches)` is not.
             return name == "len" or (name in _PROGRESS_BARS and _is_iterated(parent, parents, followed))
         case ast.IfExp():
+            # As in `tqdm(batches) if verbose else batches`.
             return _is_iterated(parent, parents, followed)
-        case ast.Attribute(attr=name):  # of a progress bar, whose `n` is its count
+        case ast.Attribute(attr=name):
+            # `bar.set_postfix` is harmless, but `bar.n` is the progress bar's own count.
             return name != "n"
 
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.withitem(optional_vars=ast.Name(id=name)):
@@ -78,9 +87,12 @@ def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = (
 def _is_write(use: ast.AST, parents: _Parents) -> bool:
     match use, parents[use]:
         case ast.Subscript(ctx=ast.Store()), _:
+            # As in `run.state["best"] = loss`.
             return True
         case ast.Attribute(attr="setdefault"), ast.Call(args=[_, ast.List() | ast.Dict()]):
+            # As in `losses = run.state.setdefault("losses", [])`. A restore fills that same list.
             return True
         case ast.Attribute(attr="setdefault" | "update"), call:
+            # As in `run.state.setdefault("best", 0)`, provided that the result is discarded.
             return isinstance(parents[call], ast.Expr)
     return False

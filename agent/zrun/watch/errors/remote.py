@@ -1,4 +1,12 @@
-"""Parses an exception from another process, whose traceback arrives in the message of a local exception."""
+"""Parses an exception from another process, whose traceback arrives in the message of a local exception.
+
+Such a message looks like this:
+
+    Caught KeyError in DataLoader worker process 0.
+    Original Traceback (most recent call last):
+      File "train.py", line 12, in __getitem__
+    KeyError: 'label'
+"""
 
 import re
 from dataclasses import dataclass

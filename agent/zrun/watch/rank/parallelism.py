@@ -76,6 +76,7 @@ def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *
     if dtensor_module is not None:
         first_dtensor = next((parameter for parameter in unique if isinstance(parameter, dtensor_module.DTensor)), None)
     if first_dtensor is not None:
+        # A mesh of shape (2, 8) with the placements (Replicate, Shard) has 2 replicas, each sharded over 8 ranks.
         replicas = 1
         for placement, size in zip(first_dtensor.placements, first_dtensor.device_mesh.shape, strict=True):
             if placement.is_replicate():

@@ -1,7 +1,14 @@
 """Imports a job's libraries in a standby, such that the script cannot tell.
 
-A library may read anything at import, so an earlier rank's imports are repeated only while this process matches that
-rank's. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
+A rank has recorded each of its imports as an `Import`, which holds the state of its process just before:
+
+    process     a digest of sys.path, the working directory and the like
+    packages    a digest of the libraries that were loaded
+    own         the user's modules that were loaded
+    variables   the changes to the environment since the script's first line
+
+A library may read any of that when it is imported, so the standby repeats an import only if it can offer the same
+state. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
 standbys do not know their rank, so they import only torch, NumPy and zrun, from another node's record.
 
 Once the standby has become a rank, hidden_imports.py keeps these modules from the script until it imports them.
@@ -65,8 +72,8 @@ class Preload:
     ) -> None:
         """Repeat the recorded imports. Raises NotPreloadableError.
 
-        `same_rank` is False if the record may be another rank's. Once `must_stop` returns True, the remaining libraries
-        are left to the script.
+        `left_out` names what has raised that error in earlier standbys. `same_rank` is False if the record may be
+        another rank's. Once `must_stop` returns True, the remaining libraries are left to the script.
         """
         record = ImportRecord.read(self._record)
         state = ProcessState(None)
@@ -79,6 +86,7 @@ class Preload:
                 if not name.startswith("zrun.integrations"):  # these would import their frameworks
                     self._import(name)
 
+        # Note what the libraries have added to sys.path and sys.meta_path, so that `hide` can take it out too.
         self._effects.paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
         self._effects.finders = [
             (index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders
@@ -101,7 +109,7 @@ class Preload:
                 continue
             if must_stop():
                 return
-            current = state.before(recorded.module)
+            current = state.before(recorded.module)  # the Import that this process would record now
             if _ends_preloading(recorded, current, left_out, same_rank=same_rank):
                 return
 
@@ -128,8 +136,10 @@ class Preload:
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
 
         after = env.snapshot()
+        # torch imports most submodules only on first use, so the script must see their variables later than the others.
         variables = self._effects.late_variables if name.startswith("torch.") else self._effects.variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
+
         # A random generator has changed its state. One that the import has only created does not count.
         drew_numbers = not generators_before.items() <= seeds.generator_states().items()
         if threading.active_count() > threads_before or drew_numbers or self._lookups.refused or _is_gpu_open():
@@ -138,7 +148,10 @@ class Preload:
             raise NotPreloadableError(name if package == "torch" else package)
 
     def hide(self, rank: RankContext, start_over: Callable[[], None]) -> bool:
-        """Hide the preloaded modules, as the last thing before the script starts. Return False if there are none."""
+        """Hide the preloaded modules, as the last thing before the script starts. Return False if there are none.
+
+        `start_over` runs the rank in a new interpreter. It is called if the script begins otherwise than was recorded.
+        """
         if self._first is None:
             return False
 

@@ -39,7 +39,7 @@ _ABSENT_S: Final = 10 * SILENT_S
 
 @dataclass(frozen=True, slots=True)
 class CheckSettings:
-    """`job` selects a job's environment. Without one, `python` and `workdir` apply."""
+    """How the agents run a test: in the environment of `job`, or without a job with `python` in `workdir`."""
 
     timeout_s: float
     job: str = ""
@@ -77,7 +77,7 @@ class NodeCheck:
         self._start_new_tests()
 
     def take(self, node: str, reply: Examined) -> None:
-        """Handle a reply, which says that the all-reduce has begun, gives the outcome, or announces the port."""
+        """Handle an agent's reply, unless it belongs to another check."""
         if (reply.number, node) not in self._asked:
             return
 
@@ -137,7 +137,7 @@ class _SpareCheck:
 
 
 class NodeChecks:
-    """All checks in progress. Each sweep polls those of the jobs and their spares, and journals the verdicts."""
+    """All checks in progress. The coordinator polls them periodically, and journals the events that it gets back."""
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
@@ -176,6 +176,7 @@ class NodeChecks:
         """Check each job's spares when due, and return the events of the checks that found a fault."""
         now = self._cluster.clock.now()
         events = []
+        # Add an entry for each new job, and drop those of the jobs that have ended.
         self._spare_checks = {name: self._spare_checks.get(name) or _SpareCheck() for name in self._cluster.live}
         for name, periodic in self._spare_checks.items():
             job = self._cluster.live[name]
@@ -206,6 +207,7 @@ class NodeChecks:
         state = job.state
         starting_nodes = nodes_under_start_check(state)
         previous_nodes = (*state.current.nodes, *state.spares) if state.current is not None else ()
+        # An agent knows the job only once it has been sent an order for it.
         names = [name for name in starting_nodes or previous_nodes if state.nodes[name].order is not None]
 
         ready = self._connected(job, names)
@@ -218,6 +220,7 @@ class NodeChecks:
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""
         nodes = [job.state.nodes[name] for name in names if name in self._cluster.links and name in job.offers]
+        # A node is `fresh` if it has reported since this coordinator started.
         return [node for node in nodes if node.fresh and node.order is not None]
 
     def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:

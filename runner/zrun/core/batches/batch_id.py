@@ -70,7 +70,7 @@ def any_batch_at(ordinal: int) -> str:
 
 
 def names_ordinal(batch: str) -> bool:
-    """Whether `any_batch_at` has made the name. In a quarantine, it then stands for a step of Trainer or Lightning."""
+    """Whether the id has the form `s001840`. Under Trainer or Lightning, that names a whole step to skip."""
     return _ANY.fullmatch(batch) is not None
 
 

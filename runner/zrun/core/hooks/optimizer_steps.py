@@ -35,8 +35,12 @@ _compiled = False
 """Whether Dynamo has traced any optimizer's step in this process."""
 _errors: list[BaseException] = []
 _AFTER_CLOSURE: Final = "after the closure"
-"""The key of those listeners of BEFORE_STEP that wait until the step's closure has run forward and backward."""
+"""A third list of listeners, for those of BEFORE_STEP that need the gradients.
+
+With `optimizer.step(closure=...)`, forward and backward run inside the step, so these wait until the closure returns.
+"""
 _listeners: dict[str, list[Listener]] = {_AFTER_CLOSURE: []}
+"""BEFORE_STEP and AFTER_STEP become keys with their first listener, when their hook is registered with torch."""
 _diversion: list[Callable[[str, object], object]] = []
 """Holds the function that was given to `divert`, if any."""
 
@@ -69,14 +73,15 @@ def divert(take: Callable[[str, object], object] | None) -> None:
 def is_late(optimizer: object) -> bool:
     """Whether the listeners for the start of this optimizer's step may run after its update.
 
-    Most of torch's own optimizers end the graph before they update, in their decorator `_use_grad`. So
-    this unwraps `step` in search of that decorator, and the listeners are late if it is not there.
+    That happens if the hook and the update are compiled into one graph. Most of torch's own optimizers avoid it,
+    because their `step` has the decorator `_use_grad`, which ends the graph before the update.
     """
     if not _compiled:
         return False
     step: Any = getattr(type(optimizer), "step", None)
     while hasattr(step, "__wrapped__") and step.__code__.co_name != "_use_grad":
         step = step.__wrapped__
+    # Arriving at the undecorated function means that none of the decorators was `_use_grad`.
     return not hasattr(step, "__wrapped__")
 
 
@@ -133,13 +138,15 @@ def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> No
 
 
 def _note_compiled() -> bool:
-    """Record that a step has been compiled. Dynamo runs this function for real instead of tracing it."""
+    """Record that a step has been compiled. The result is unused."""
     global _compiled  # noqa: PLW0603 - a fact about the process
     _compiled = True
     return True
 
 
-vars(_note_compiled)["_dynamo_marked_constant"] = True  # as assume_constant_result does: Dynamo calls it while tracing
+# This is what `torch.compiler.assume_constant_result` does. Dynamo then really calls the function while it traces, and
+# treats the result as a constant.
+vars(_note_compiled)["_dynamo_marked_constant"] = True
 
 
 class _Trigger:
@@ -153,7 +160,8 @@ class _Trigger:
     @dynamo.skipped
     def __del__(self) -> None:
         optimizer = self._variables.get(self._name)
-        if optimizer is not None and type(optimizer) is not type(self):  # otherwise the interpreter is shutting down
+        # A trigger is also freed when the interpreter shuts down. The global then holds no optimizer.
+        if optimizer is not None and type(optimizer) is not type(self):
             _after_graph(self._side, optimizer)
 
 

@@ -28,7 +28,7 @@ from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 _SIZES_FOLLOW: Final = -1
-"""A marker in a packed position. No sequence number is negative, so it tells a device's tail from a host's."""
+"""A marker in the list of numbers that `GroupPosition.pack` returns."""
 _DEVICE_LEAD: Final = 4
 """A device with several streams may have reached this many collectives beyond the one that blocks it."""
 _HOST_LEAD: Final = 1
@@ -66,7 +66,11 @@ class GroupPosition:
     """The group's collective before this one. `pack` leaves it out, because a report has a separate field for it."""
 
     def back_to(self, sequence: int) -> "GroupPosition":
-        """Return this position or an earlier one with the same `op`. Its size is 0 if that is unknown."""
+        """Return the position as it was at `sequence`, which is this collective or an earlier one of the same `op`.
+
+        From #9 with `earlier_bytes=(80, 70, 60)`, going back to #7 gives `bytes=70` and `earlier_bytes=(60,)`. Going
+        back to #5 gives `bytes=0`, which means unknown.
+        """
         distance = self.sequence - sequence
         sizes = (self.bytes, *self.earlier_bytes)[distance:]
         return replace(self, sequence=sequence, bytes=sizes[0] if sizes else 0, earlier_bytes=sizes[1:])
@@ -107,6 +111,7 @@ class GroupPosition:
             raise ValueError(f"unknown collective {op}")
 
         position = cls(group, sequence, OPS[op], size, inside=bool(inside), blocking=inside > 1)
+        # The second number of a host's tail is a sequence number, which is never negative like the marker.
         is_on_device = len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]
         if is_on_device:
             return replace(position, on_device=True, op_since=tail[0], earlier_bytes=tuple(tail[2:]))
@@ -169,9 +174,10 @@ def collective_key(group: int, sequence: int) -> str:
 def find_modules(
     positions: Iterable[GroupPosition], records: Iterable[CollectiveRecord], names: Mapping[int, str]
 ) -> dict[str, str]:
-    """Return the FSDP module that each collective serves in which a rank may be waiting, by `collective_key`.
+    """Name the FSDP module of each collective in which the rank may be stuck, as in `{"0:17": "layers.3"}`.
 
-    A record has only its module's number, which `names` translates.
+    Those are each group's oldest unfinished collective and its newest few. A record has only its module's number, which
+    `names` translates.
     """
     candidates = set()
     for position in positions:

@@ -48,10 +48,12 @@ def _cut(text: str, longest: int) -> str:
     tail = text[-(longest // 2) :]
     border = min(BORDER, longest // 4)
 
+    # End the head at the last space among its final `border` characters.
     spaces = [at for at, character in enumerate(head[-border:]) if character.isspace()]
     if spaces:
         head = head[: len(head) - len(head[-border:]) + spaces[-1]]
 
+    # Begin the tail after the first space among its first `border` characters.
     at = next((at for at, character in enumerate(tail[:border]) if character.isspace()), -1)
     tail = tail[at + 1 :]
     return f"{head}\n[… {len(text) - len(head) - len(tail)} characters cut …]\n{tail}"

@@ -18,25 +18,29 @@ from zrun.watch.rank.context import RankContext
 
 NOT_PRESERVED: Final = "checkpoint-not-preserved"
 _KEPT: Final = "set-up-removed"
-"""A ledger event: the file `path` of the save after `saved_step` is kept at `place`."""
+"""A ledger event. The set-up has removed the file `path` of the save of `saved_step`. It is now kept at `place`."""
 
 
 class RemovedSaves:
-    """Acts in the set-up of a job that has trained under Trainer or Lightning. A captured loop has its own means.
+    """Remembers the files that one rank's set-up removes, in a job that has trained under Trainer or Lightning.
 
-    The tracker keeps each removed file in the store, and calls `kept`. That goes to the ledger, because the attempt may
-    be killed before it restores. After a restore, each rank puts back what it has removed. An attempt that trains
-    without one leaves the files in the store for good.
+    1. The script is about to remove a file of a save. zrun's file tracker preserves it in the store, and calls `kept`.
+    2. `kept` writes that to the ledger, so that a later attempt finds the file if this one is killed.
+    3. Once zrun has restored its state, `put_back` moves the files back. Without a restore, they stay in the store.
+
+    `entries` are those that earlier attempts have written to the ledger.
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, entries: Sequence[Entry]) -> None:
+        # A "training" entry records a call of `train()` or `fit()`.
         self.is_watching = any(entry["event"] == "training" for entry in entries)
-        """False once the set-up is over."""
+        """Whether removed files are to be kept. It turns False once the set-up is over."""
         self._rank = rank
         self._ledger = ledger
         self._entries = entries
         self._kept_now: set[Path] = set()
 
+        # A "stepped" entry records an attempt's first step.
         last_trained_attempt = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
         # An attempt that ended before its first step may have left files in the store, so take those over. It may have
         # had more ranks, whose files the modulo divides among the present ones.
@@ -53,7 +57,11 @@ class RemovedSaves:
         return path in self._kept_now
 
     def find_neighbour(self, path: Path) -> SavedFile | None:
-        """For an untracked file in a folder that a save has made, such as a tokenizer's, return a file of that save."""
+        """Return a known file of the save in whose folder `path` lies, if any.
+
+        The ledger may list `checkpoint-500/model.safetensors`, but not `checkpoint-500/tokenizer.json`. The caller then
+        gives the latter the attempt and the step of the former.
+        """
         folders = self._save_folders
         return next((folders[folder] for folder in path.parents if folder in folders), None)
 
@@ -65,13 +73,14 @@ class RemovedSaves:
         return {path.parent: file for path, file in files.items() if path.parent in new_folders}
 
     def kept(self, path: Path, place: Path, file: SavedFile) -> None:
+        """Record that the file at `path` is now preserved at `place` in the store."""
         fields = {"path": str(path), "place": str(place), "saved_step": file.step}
         self._kept_now.add(path)
         self._ledger.append(_KEPT, **fields)
         self._kept_entries.append({"attempt": self._rank.attempt, **fields})
 
     def put_back(self, step: int) -> list[Path]:
-        """Return the files that are back. The saves after `step` stay in the store: the training makes them again."""
+        """Put back the saves up to the restored `step`, and return their files. The training makes later ones again."""
         self.is_watching = False
         restored_paths = []
         while self._kept_entries:

@@ -9,14 +9,17 @@ from zrun.watch.rank.context import RankContext
 
 
 class Backups:
-    """Stores each file below `folder`, under its attempt and its path, or near the file itself if that fails."""
+    """Keeps attempt 1's `out/last.pt` as `folder/attempt-1/out/last.pt`, or near the file itself if that fails."""
 
     def __init__(self, rank: RankContext, folder: Path) -> None:
         self.folder = folder
         self._rank = rank
         self._workdir = Path.cwd()
         self._original_paths: dict[Path, Path] = {}
-        """The first paths of renamed files. A script may give several files the same name in turn."""
+        """For each renamed file, its first path, after which its backup is named.
+
+        A script may rename several files to `old.pt` in turn, and their backups must not collide.
+        """
         self._announced_fates: set[str] = set()
 
     def follow_rename(self, path: Path, new_path: Path) -> None:
@@ -28,12 +31,14 @@ class Backups:
     def keep(self, path: Path, file: SavedFile, root: Path, fate: str, *, in_place: bool) -> Path | None:
         """Keep the file at `path`, and return its place, or None after an error.
 
-        `root` is the file or folder that the script destroys, and `fate` says that in the warning. `in_place` means
-        that the file is overwritten rather than unlinked, so that a hard link would not preserve it.
+        `root` is the file or folder that the script destroys. `fate` is the phrase with which the warning says what
+        happens to the file. `in_place` means that the file is overwritten rather than unlinked.
         """
         name = kept_files.name_in(file.attempt, self._original_paths.pop(path, path), self._workdir)
+        # The first target is in `folder`, and the fallback is beside `root`.
         targets = kept_files.places(self.folder, name, root.parent)
         try:
+            # Try a hard link, and then a copy. A link would not survive a write in place, so that always needs a copy.
             backup = kept_files.keep(path, targets, *kept_files.means_against(in_place=in_place))
         except OSError as error:
             if not file.kind:  # it is a log, and no part of a save
@@ -44,6 +49,8 @@ class Backups:
                 "Free some disk space. Set checkpoint.strict to stop the job before a checkpoint is lost.",
             )
             return None
+
+        # Warn once for each fate, and for every file that has gone to the fallback, where the user would not look.
         if fate not in self._announced_fates or backup != targets[0]:
             self._announced_fates.add(fate)
             self._rank.warn(f"{path} of attempt {file.attempt} {fate}. It is preserved as {backup}")

@@ -2,6 +2,13 @@
 
 The machine makes one *decision*: whether a restarted script has loaded its checkpoint, or has *started over*. That may
 have to wait for a *warm-up*, a few steps that a script takes before it loads.
+
+Some actions are questions, which shell.py answers with a further event. A plain loop that never loads has these:
+
+1. `FirstStepTaken`, and then `LaterLoadAssessed`.
+2. `UpdateBegins` at each step of the warm-up, if a later load is possible.
+3. `DecisionDue`, and then `CheckpointIgnored` if there was one to load.
+4. `StartOverRefused` or `StartOverAccepted`.
 """
 
 from dataclasses import dataclass
@@ -37,9 +44,9 @@ class ReadsExamined:
     """The checkpoints that the ranks have read so far were compared with the script's weights."""
 
     resume: Resume | None
-    """What the verifier would check. It is None if the weights of one of those saves are unknown."""
+    """The saves that were read, with the samples of their weights. None if the weights of one of them are unknown."""
     weights_differ: bool
-    """The weights are not those of any of the saves, and the load may be yet to come."""
+    """The script's weights match none of those saves. It may have read a file without having applied it yet."""
     is_told_to_load: bool
     """zrun has passed the script a checkpoint, or the job has `restart.args`."""
 
@@ -54,14 +61,14 @@ class FirstStepTaken:
 
 @dataclass(frozen=True, slots=True)
 class LaterLoadAssessed:
-    """The answer to `AssessLaterLoad`."""
+    """Answers the action `AssessLaterLoad`: may the script still load a checkpoint, now that it has taken a step?"""
 
     is_possible: bool
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateBegins:
-    """The script is about to update its weights again, in a warm-up or after a refusal."""
+    """The script is about to update its weights, in a warm-up or after surviving the error of `StartOverRefused`."""
 
     completed_steps: int
     in_framework: bool
@@ -77,7 +84,7 @@ class DecisionDue:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointIgnored:
-    """The answer to `FindIgnoredCheckpoint`, if the script could have read one."""
+    """Answers the action `FindIgnoredCheckpoint`: the script could have loaded `path`, and has not."""
 
     path: Path
     occasion: DecisionPoint

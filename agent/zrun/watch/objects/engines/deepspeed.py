@@ -38,11 +38,12 @@ class DeepSpeedAdapter(EngineAdapter):
         """DeepSpeed's wrapper around the torch optimizer, which it calls `basic_optimizer`. None without a wrapper."""
         self._stage = int(engine.zero_optimization_stage())
         self.name = f"deepspeed-zero{self._stage}"
-        # `wrapped` is left out of the saved names, so `module.fc.weight` becomes `fc.weight`. Without a wrapper the
-        # prefix stays, so that the checkpoints of zrun 0.1.0 still load.
+        # `wrapped` names the engine's attribute that holds the user's model. Saved names omit it, so `module.fc.weight`
+        # becomes `fc.weight`. With a plain optimizer the prefix stays, so that checkpoints of zrun 0.1.0 still load.
         self.wrapped = None if self._wrapper is None else "module"
 
     def unsupported(self) -> str | None:
+        """Name the first feature in use whose state zrun cannot save, if any."""
         engine = self.engine
         wrapper = self._wrapper
         features = [(name, getattr(engine, method)()) for method, name in _SCHEDULES.items() if hasattr(engine, method)]
@@ -59,6 +60,7 @@ class DeepSpeedAdapter(EngineAdapter):
                 ("partial offload", getattr(offloads[0], "ratio", 1) < 1),
                 ("quantized frozen weights", engine.zero_quantized_nontrainable_weights()),
                 ("Muon", any(group.get("use_muon") for group in getattr(engine.basic_optimizer, "param_groups", ()))),
+                # A kind of wrapper in which zrun cannot find the master weights.
                 (wrapper_class, engine.basic_optimizer is not None and wrapper_class not in MASTER_WEIGHT_FINDERS),
             ]
 
@@ -111,11 +113,15 @@ class DeepSpeedAdapter(EngineAdapter):
             scheduler._last_lr = engine.get_lr()  # noqa: SLF001 - its load_state_dict() leaves get_last_lr() stale
 
     def accumulating(self) -> bool:
+        """Return whether the engine holds gradients for a later optimizer step."""
         attributes = vars(self.engine)
-        if (boundary := attributes.get("_is_gradient_accumulation_boundary")) is not None:  # the script sets it
+        # The script may mark each step's last micro-batch itself, with `set_gradient_accumulation_boundary`.
+        if (boundary := attributes.get("_is_gradient_accumulation_boundary")) is not None:
             return not boundary
+        # Some versions can leave the accumulation to the script, and then count the pending backward passes.
         if not getattr(self.engine, "managed_gradient_accumulation", lambda: True)():
             return bool(attributes["_unmanaged_backward_count"])
+        # Ordinarily, the engine steps after a fixed number of micro-batches.
         return bool(self.engine.micro_steps % self.engine.gradient_accumulation_steps())
 
     def after_load(self) -> None:
@@ -130,9 +136,11 @@ class DeepSpeedAdapter(EngineAdapter):
     def _loss_scale(self) -> Any:
         """The object that holds a dynamic loss scale. A static scale is configuration, not state."""
         wrapper = self._wrapper
+        # A wrapper keeps the scale in one of two helper objects, or in itself. Only a dynamic scale tracks overflows.
         holder = getattr(wrapper, "loss_scaler", None) or getattr(wrapper, "loss_scale_config", wrapper)
         return holder if getattr(holder, "last_overflow_iter", None) is not None else None
 
     def _autocast_scaler(self) -> Any:
+        """The GradScaler for torch.autocast, if any. The engine has it at stage 0, and otherwise the wrapper."""
         engine_scaler = vars(self.engine).get("torch_autocast_z0_gradscaler")
         return engine_scaler or getattr(self._wrapper, "torch_autocast_gradscaler", None)

@@ -35,8 +35,10 @@ from zrun.decisions.views.schema import JobSummary
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
-_BEFORE_OPTION: Final = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)(?=(?:[^']*'[^']*')*[^']*$)")  # and outside quotes
-"""Matches the space before an option or a `key=value` word of a command."""
+_BEFORE_OPTION: Final = re.compile(
+    r" (?=--?[a-zA-Z]|[\w.]+=)"  # a space before an option or a `key=value` word
+    r"(?=(?:[^']*'[^']*')*[^']*$)"  # that is outside quotes, because an even number of them follows
+)
 _FOLDER_OF_PROGRAM: Final = re.compile(r"^/\S*/")
 
 

@@ -45,6 +45,7 @@ class Occurrence(NamedTuple):
     @property
     def alike(self) -> list[Failure]:
         """The failures of all ranks that had the same error in the same step, without the secondary ones."""
+        # `weigh` rates a failure as a likely cause, or as the mere effect of another rank's.
         cause = (_signature(self.failure), self.failure.step, weigh(self.failure))
         return [other for other in self.incident.failures if (_signature(other), other.step, weigh(other)) == cause]
 
@@ -65,6 +66,7 @@ def find_occurrences(job: Job, failure: Failure) -> list[Occurrence]:
     """Return the attempts of this launch that the same error has ended, oldest first."""
     occurrences = []
     for attempt in job.attempts:
+        # The attempts up to `launched_after` belong to earlier launches of the run.
         if attempt.number <= job.launched_after or attempt.incident is None:
             continue
         incident = job.incidents[attempt.incident - 1]
@@ -137,7 +139,9 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
 
     earlier_batch = earlier.failure.data
     latest_batch = latest.failure.data
-    if earlier_batch is None or latest_batch is None:  # outside a step, or in a read that a skip has got past
+    if earlier_batch is None or latest_batch is None:
+        # There are no two batches to compare. A sample is still suspect if the earlier attempt could not read one, and
+        # the latest has failed within a step.
         return earlier.failure.sample is not None and latest.failure.phase in _IN_STEPS
     # The two batches have a sample in common, or may have one because their indices are unknown.
     return not (earlier_batch["indices"] and latest_batch["indices"]) or any(
@@ -148,10 +152,11 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
 def is_at_one_place(series: list[Occurrence]) -> bool:
     """Return whether the error has come at the same place of every epoch since it first came.
 
-    A random error meets some place twice in the end, so one that has spared an epoch or moved does not count.
+    With epochs of 100 steps, that holds for failures at 130, 230 and 330. It does not for 130 and 330, or for 130,
+    170 and 270: given enough attempts, even a random error hits some place twice.
     """
     for earlier, later in pairwise(series):
-        # If the epoch before the later failure began after the earlier failure, that epoch was spared.
+        # For 130 and 330, the epoch before the later failure began at 201, and so has passed without the error.
         if later.failure.epoch is None or later.failure.epoch["since"] > earlier.step + 1:
             return False
 
@@ -169,9 +174,11 @@ def _follows_each_save(earlier: Occurrence, latest: Occurrence) -> bool:
     step 200. The failures are as far apart as the starts, and no step was repeated.
     """
     attempt = latest.attempt
-    is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
-    if latest.failure.data is not None or (is_from_zrun and latest.failure.phase in _IN_STEPS):
-        return False  # zrun's state is from just before any error in a step, which the resume therefore repeats
+    resumed_from_zrun_state = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
+    # The pattern is one of errors between steps. After an error within a step, zrun's state is from just before it, so
+    # the distances could match although the resume has repeated that step.
+    if latest.failure.data is not None or (resumed_from_zrun_state and latest.failure.phase in _IN_STEPS):
+        return False
 
     resumed_step = attempt.resumed_step or 0
     period = latest.step - earlier.step
