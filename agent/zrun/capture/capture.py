@@ -114,7 +114,7 @@ class Capture:
             raise RefusalError("a hook that it needs is off")
         patches.around("autograd.backward", self._backward)
         patches.around("optim.Optimizer.__init__", self._create_optimizer)
-        patches.around("nn.parallel.DistributedDataParallel.__init__", self._create_wrapper)
+        patches.around("nn.parallel.DistributedDataParallel.__init__", self._create_ddp)
         self.passes.install(loader_patches)
         self.rank.step_listeners.append(self._step_counted)
         self._training.update_listeners.append(self._before_update)
@@ -132,7 +132,7 @@ class Capture:
 
     # The hooks
 
-    def _create_wrapper(self, original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+    def _create_ddp(self, original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
         original(wrapper, *args, **kwargs)
         self._search.wrappers.add(wrapper)
 

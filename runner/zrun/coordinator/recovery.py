@@ -17,6 +17,7 @@ from zrun.coordinator.journal.log import Journal, StateRow
 
 MAX_JOBS: Final = 1000
 """Above this number of jobs in memory, finished ones are evicted."""
+_shape = functools.cache(schema_hash)
 
 
 def rebuild(cluster: Cluster, journal: Journal) -> None:
@@ -68,6 +69,3 @@ def evict_old_jobs(cluster: Cluster) -> None:
     )
     for job in list(islice(evictable_jobs, too_many)):
         cluster.forget(job)
-
-
-_shape = functools.cache(schema_hash)

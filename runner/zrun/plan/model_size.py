@@ -65,8 +65,9 @@ def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
     for measurement in context.measured:
         if isinstance(params := measurement.get("params"), int):
             # The user's `frozen` takes precedence over the count of trainable parameters that the run has recorded.
-            trainable = measurement.get("trainable") if plan.frozen is None else None
-            frozen = plan.frozen if not isinstance(trainable, int) else params - trainable
+            frozen = plan.frozen
+            if frozen is None and isinstance(trainable := measurement.get("trainable"), int):
+                frozen = params - trainable
             return _from_counts(replace(plan, frozen=frozen), params, (), f"recorded by run {measurement.get('run')}")
 
     raise UsageError(

@@ -468,10 +468,10 @@ LOGS: Final = Block(
 _COUNT: Final = number("a whole number, auto, gpu or cpu", 1, 1024)
 _DEVICES: Final = ("auto", "gpu", "cpu")
 _PROCESSES: Final = ScalarKind(
-    _COUNT.expects,
-    lambda text: find_word(text, _DEVICES) or _COUNT.parse(text),
-    {"anyOf": [_COUNT.form, choice(*_DEVICES).form]},
-    lambda value: value,
+    expects=_COUNT.expects,
+    parse=lambda text: find_word(text, _DEVICES) or _COUNT.parse(text),
+    form={"anyOf": [_COUNT.form, choice(*_DEVICES).form]},  # its JSON schema
+    write=lambda value: value,
 )
 
 JOB: Final = Block(

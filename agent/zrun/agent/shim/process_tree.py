@@ -36,7 +36,8 @@ DYING_S: Final = 60.0
 """The longer timeout for a killed process that is only waiting for CPU time."""
 HURRY_S: Final = 0.2
 """After this long, killed low-priority processes get normal priority so that they can exit."""
-QUICK_S: Final = 0.005
+_KILL_POLL_S: Final = 0.005
+_STRAYS_POLL_S: Final = 0.05
 STRAYS_S: Final = 5.0
 """How long *strays*, the processes that outlive the ranks, get to end by themselves."""
 WITH_CGROUP: Final = "cgroup"
@@ -161,7 +162,7 @@ class ProcessTree:
         Return an error as a message, and otherwise "". It must neither fail the job nor prevent a kill.
         """
         try:
-            procs = self._find_all() if closely else self._find_near()
+            procs = self._find_all() if closely else self._find_cheaply()
             for folder in self._own_folders(self._boot):
                 self._leftovers.register(read_segments(folder))
             self._leftovers.scan(procs, closely=closely)
@@ -176,7 +177,7 @@ class ProcessTree:
         procs = self._members() | set(procfs.find_by_environment(MARK, marks))
         return self._track(procs | set(filter(procfs.is_alive, self._inventory.unmarked_processes)))
 
-    def _find_near(self) -> set[Proc]:
+    def _find_cheaply(self) -> set[Proc]:
         """Find processes cheaply, by ancestry and cgroup, and record unmarked ones for a successor."""
         procs = self._track(self._members())
         mark = f"{self._job}/".encode()
@@ -222,11 +223,11 @@ class ProcessTree:
         while True:
             # The processes that `watch` follows, their descendants and the rendezvous store are not strays.
             watched_pids = {pid for watched in watch.pids for pid in (watched, *procfs.descendants(watched))}
-            others = [proc for proc in self._find_near() if proc.pid not in watched_pids]
+            others = [proc for proc in self._find_cheaply() if proc.pid not in watched_pids]
             strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
             if not strays or time.monotonic() >= until:
                 return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
-            time.sleep(10 * QUICK_S)
+            time.sleep(_STRAYS_POLL_S)
             self._keep_alive()
 
     def freed(self) -> bool:
@@ -255,7 +256,7 @@ class ProcessTree:
             if waited_s >= HURRY_S:
                 _raise_priority(procs)
 
-            time.sleep(QUICK_S)
+            time.sleep(_KILL_POLL_S)
             # Stand in for the shim's main loop: note the time, and reap and report the processes that have exited.
             watch.woken_unix = time.time()
             watch.turn(watch.all_pidfds())

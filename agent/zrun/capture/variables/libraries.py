@@ -81,11 +81,11 @@ class _Scan(Walker):
 
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         items = super().items(entry)
-        return items and list(self._watched(items).items())
+        return list(self._watched(items).items()) if items else items
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:
         members = super().members(entry)
-        return members and self._watched(members.items())
+        return self._watched(members.items()) if members else members
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
         # The Walker reads a sample of the values, which would wait for a GPU. There, use the version counter.

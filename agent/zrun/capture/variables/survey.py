@@ -36,7 +36,7 @@ MODEL: Final = "(a model)"
 _WATCHED_ITEMS: Final = 16
 _ADDRESS: Final = 1 << 40
 """A larger key is probably the result of id() or data_ptr()."""
-_MAY_BE_READINGS: Final = frozenset({int, float, datetime})
+_CLOCK_TYPES: Final = frozenset({int, float, datetime})
 """The types that a reading of a clock can have, as in `start = time.time()`."""
 _NOT_ENTERED: Final = frozenset({Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM})
 """The kinds of value that the Walker may not enter by itself."""
@@ -129,14 +129,14 @@ class GraphSurvey(Walker):
         self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
 
         if history.has_baseline:
-            self._link_parts()
+            self._record_shared_parts()
             self._contents.link_memory()
         else:
             history.has_baseline = True
             history.scopes = set(self.graph.scopes)
         return self.graph
 
-    def _link_parts(self) -> None:
+    def _record_shared_parts(self) -> None:
         """Record which nodes are also inside data of which only a digest is saved.
 
         For example, a variable may refer to one record of a large dataset that never changes.
@@ -303,7 +303,7 @@ class GraphSurvey(Walker):
             return graph.LEFT
 
         # A value such as `start = time.time()` is saved as its distance from the clock's present reading.
-        if kind in _MAY_BE_READINGS and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
+        if kind in _CLOCK_TYPES and (clock := self._history.clocks.clock_of(value, object, name)) is not None:
             return {graph.CLOCK: [clock, offset_s(clock, value)]}
         if name in self._names:
             place = Watched(path, name, is_variable, is_variable and name in owner.late)

@@ -258,9 +258,10 @@ class Resumable:
         candidates = reads.insist(self._folder, lambda: list_steps(self._folder, _FOLDER_NAME))
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self._folder, _START_OVER_HINT)
-        # `choose` takes only this job's checkpoints from its first list, and any job's from the second. Without zrun
-        # there is no job, so any checkpoint in the folder will do. A `reader` verifies every byte, not only the sizes.
-        chosen = sealed.choose(source, None if job else source, _describe_missing_seal, reader=self._is_writer())
+        # Under zrun, only this job's checkpoints count. Without zrun there is no job, so any in the folder will do.
+        of_any_job = None if job else source
+        # The `reader` rank verifies every byte, and the others only the files' sizes.
+        chosen = sealed.choose(source, of_any_job, _describe_missing_seal, reader=self._is_writer())
 
         # Do not start from step 0 among another job's checkpoints, unless the user has asked for that with --fresh.
         if chosen.path is None and job and not settings.fresh:

@@ -21,9 +21,9 @@ from zrun.restart.resume import (
 from zrun.restart.resume.call_matching import Call
 from zrun.watch.rank.context import current_rank
 
-_USER_CODE: Final = user_code.UserCode(
-    ours=tuple(map(user_code.folder, (Path(__file__).parents[2], Path(user_code.__file__).parents[1])))
-)
+_ZRUN_FOLDERS: Final = (Path(__file__).parents[2], Path(user_code.__file__).parents[1])
+"""agent/zrun and runner/zrun/core, whose frames are not the user's."""
+_USER_CODE: Final = user_code.UserCode(ours=tuple(map(user_code.folder, _ZRUN_FOLDERS)))
 
 
 def describe(directory: object, model: Any, rates: object, requested: object, arguments: Mapping[str, Any]) -> Call:

@@ -40,7 +40,9 @@ def compare_parts(
     shards, and `preferred` has the ranks to choose for that if possible.
     """
     # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
-    judge = cache(partial(Judge, *_collect(parts, shards)))  # only rank 0 calls this
+    patterns, places = _collect(parts, shards)
+    # `judge()` creates the Judge at its first call. That is inside `answer`, which passes an error on to all ranks.
+    judge = cache(partial(Judge, patterns, places))
     unit_numbers = parts.answer(lambda: judge().units)
     own_parts = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
     shared_units = parts.answer(lambda: judge().shared())

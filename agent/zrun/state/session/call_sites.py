@@ -45,13 +45,14 @@ def _uses(site: CallSite, attribute: str) -> tuple[list[ast.AST], _Parents]:
 
     A use is the node around the attribute: the call in `run.batches()`, or the subscript in `run.state["best"]`.
     """
+    file, line = site
     try:
-        tree = ast.parse("".join(linecache.getlines(site[0])))
+        tree = ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):  # edited since it was loaded
         return [], {}
     parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
     named = [node for node in parents if isinstance(node, ast.Attribute) and node.attr == attribute]
-    return [parents[node] for node in named if site[1] in {node.lineno, node.end_lineno}], parents
+    return [parents[node] for node in named if line in {node.lineno, node.end_lineno}], parents
 
 
 def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = ()) -> bool:

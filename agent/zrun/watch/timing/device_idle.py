@@ -109,7 +109,10 @@ class IdleTimer:
 
     def _read_events(self) -> None:
         """Charge the pending reads, oldest first, as far as the device has reached their end events."""
-        while self._pending and self._pending[0][2].query():
-            part, begun, ended, host_s = self._pending.pop(0)
+        while self._pending:
+            part, begun, ended, host_s = self._pending[0]
+            if not ended.query():
+                return
+            self._pending.pop(0)
             self._keeper.add(part, min(host_s, begun.elapsed_time(ended) / 1e3))
             self._spare_events += (begun, ended)

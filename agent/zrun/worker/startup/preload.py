@@ -76,7 +76,7 @@ class Preload:
         another rank's. Once `must_stop` returns True, the remaining libraries are left to the script.
         """
         record = ImportRecord.read(self._record)
-        state = ProcessState(None)
+        state = ProcessState(script_dir=None)
         initial_path = [*sys.path]
         initial_finders = [*sys.meta_path]
 

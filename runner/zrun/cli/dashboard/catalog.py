@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
@@ -24,6 +24,12 @@ from zrun.decisions.views.job_list import first_start, format_command, matches, 
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16
+
+
+class _KnownRun(NamedTuple):
+    target: Target
+    started: float | None
+    """The time of its launch, or None if the run is not registered."""
 
 
 class RunCatalog:
@@ -49,14 +55,13 @@ class RunCatalog:
 
     def summaries(self, skip: int, limit: int, words: str = "") -> dict[str, Any]:
         """Return a page of the job list, newest first, without opening any journal. `words` filter it."""
-        # Each entry is (target, launch time).
         runs = list(self._runs().values())
         with ThreadPoolExecutor(_PARALLEL_QUERIES) as pool:
             if words.strip():
-                match_flags = pool.map(lambda run: self._matches(run[0], words), runs)
+                match_flags = pool.map(lambda run: self._matches(run.target, words), runs)
                 runs = [run for run, matching in zip(runs, match_flags, strict=True) if matching]
             shown = runs[skip : skip + limit]
-            jobs = list(pool.map(lambda run: _summary(run[0], run[1], self._read_command(run[0])), shown))
+            jobs = list(pool.map(lambda run: _summary(run.target, run.started, self._read_command(run.target)), shown))
         add_disk_use(jobs, "run_dir")
         return {"jobs": jobs, "total": len(runs)}
 
@@ -106,14 +111,16 @@ class RunCatalog:
     def _matches(self, target: Target, words: str) -> bool:
         return matches(words, [target.job, target.name, _status(target)["state"], self._read_command(target)])
 
-    def _runs(self) -> dict[str, tuple[Target, float | None]]:
-        """Map job ids to targets and launch times, newest first."""
-        runs: dict[str, tuple[Target, float | None]] = {
-            entry.job: (Target(entry.job, entry.name, RunFolder(entry.folder), entry.coordinator), entry.started)
+    def _runs(self) -> dict[str, _KnownRun]:
+        """Return the runs by their job's id, newest first."""
+        runs = {
+            entry.job: _KnownRun(
+                Target(entry.job, entry.name, RunFolder(entry.folder), entry.coordinator), entry.started
+            )
             for entry in registry.known()
         }
         if (selected := self._selected) is not None:
-            runs[selected.job] = (selected, runs[selected.job][1] if selected.job in runs else None)
+            runs[selected.job] = _KnownRun(selected, runs[selected.job].started if selected.job in runs else None)
         return runs
 
 

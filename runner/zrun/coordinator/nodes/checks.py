@@ -84,11 +84,16 @@ class NodeCheck:
         test = self._tests[reply.number]
         now = self._cluster.clock.now()
         if reply.check_reducing:
+            # The node has entered the all-reduce.
             test.reducing.setdefault(node, now)
-        elif not reply.check_port:
+        elif reply.check_port:
+            # The first node is listening, so the second can connect.
+            second_node = test.nodes[1]
+            if (reply.number, second_node) not in self._asked:
+                self._ask(reply.number, second_node, reply.check_port)
+        else:
+            # The node has finished.
             test.record(node, reply.check or CheckOutcome("startup", "its agent is too old for this check"), now)
-        elif (reply.number, test.nodes[1]) not in self._asked:
-            self._ask(reply.number, test.nodes[1], reply.check_port)
 
     def poll(self) -> CheckVerdict | None:
         verdict = self._check.poll(self._cluster.clock.now(), self._is_present)
@@ -225,12 +230,16 @@ class NodeChecks:
 
     def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
         attempt = job.state.current
-        nproc = job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else None
+        # Test no more GPUs of a node than the job has ranks there, if that number is known.
+        if attempt:
+            max_gpus = min(attempt.ranks.values(), default=None)
+        else:
+            max_gpus = job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else None
         settings = CheckSettings(
             job.spec.watchdog.node_check_s or NODE_CHECK_S,
             job.id,
             interface=job.spec.placement.interface,
-            max_gpus=min(attempt.ranks.values(), default=None) if attempt else nproc,
+            max_gpus=max_gpus,
         )
         return NodeCheck(self._cluster, nodes, settings, partial(can_replace, job.state) if may_set_aside else None)
 

@@ -29,10 +29,6 @@ POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 _SIZES_FOLLOW: Final = -1
 """A marker in the list of numbers that `GroupPosition.pack` returns."""
-_DEVICE_LEAD: Final = 4
-"""A device with several streams may have reached this many collectives beyond the one that blocks it."""
-_HOST_LEAD: Final = 1
-"""A host may get through a collective that fails on a peer, and then waits in the next one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +161,11 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
 
 
 # Naming collectives in a hang report
+
+_DEVICE_LEAD: Final = 4
+"""A device with several streams may have reached this many collectives beyond the one that blocks it."""
+_HOST_LEAD: Final = 1
+"""A host may get through a collective that fails on a peer, and then waits in the next one."""
 
 
 def collective_key(group: int, sequence: int) -> str:

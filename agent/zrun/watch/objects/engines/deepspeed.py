@@ -76,7 +76,11 @@ class DeepSpeedAdapter(EngineAdapter):
 
     def optimizer(self) -> Optimizer | None:
         basic: Optimizer | None = self.engine.basic_optimizer
-        return basic if basic is None or self._wrapper is None else self._wrapper.optimizer  # ZeRO recreates Adagrad
+        if basic is None or self._wrapper is None:
+            return basic
+        # This is usually `basic` too, but ZeRO replaces an Adagrad optimizer with a new one.
+        inner: Optimizer | None = self._wrapper.optimizer
+        return inner
 
     def master_weights(self) -> Sequence[Sequence[Partition]]:
         if self._wrapper is None or self.optimizer() is None:

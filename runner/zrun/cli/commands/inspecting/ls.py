@@ -182,8 +182,10 @@ def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
         differing = [part for part in own_parts if part not in common_parts[row["name"]]]
         if 0 < len(differing) < len(own_parts):
             yield " ".join(["…", *differing])
+        elif differing:  # in every part, so the program's folder may be what tells the runs apart
+            yield row["command"]
         else:
-            yield row["command"] if differing else _FOLDER_OF_PROGRAM.sub("…/", row["command"])
+            yield _FOLDER_OF_PROGRAM.sub("…/", row["command"])
 
 
 def _cells(row: dict[str, Any], arguments: str) -> list[str]:

@@ -143,10 +143,9 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
         # There are no two batches to compare. A sample is still suspect if the earlier attempt could not read one, and
         # the latest has failed within a step.
         return earlier.failure.sample is not None and latest.failure.phase in _IN_STEPS
-    # The two batches have a sample in common, or may have one because their indices are unknown.
-    return not (earlier_batch["indices"] and latest_batch["indices"]) or any(
-        index in earlier_batch["indices"] for index in latest_batch["indices"]
-    )
+    if not earlier_batch["indices"] or not latest_batch["indices"]:
+        return True  # the samples are unknown, so a common one cannot be ruled out
+    return any(index in earlier_batch["indices"] for index in latest_batch["indices"])
 
 
 def is_at_one_place(series: list[Occurrence]) -> bool:
