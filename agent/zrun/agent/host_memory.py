@@ -66,6 +66,7 @@ class HostMemory:
         self._budget = MemoryBudget()
         self._limits = Limits()
         self._held = dict.fromkeys(Use, 0)
+        """The bytes that each use held at the last update."""
         self._recent = deque([self._held], int(_RECENT_S / READ_S))
         """The values of `_held` in the last _RECENT_S, for the report of an OOM kill."""
 
@@ -126,9 +127,10 @@ class HostMemory:
             self._recent.append(self._held)
 
         if attempt is not None:
-            # `wanted` asks the ranks to free that memory. CONSOLIDATED is the room left for a save of the script.
+            # `wanted` means that the memory is wanted back, so the ranks must free it.
             for part, use in _USES_IN_RANKS.items():
                 attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
+            # The script's own save may gather the whole state on this node. Tell the ranks how much room it has.
             attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
 
         standbys_need = self._standby_bytes * max(1, len(state.record.workers))
@@ -163,7 +165,8 @@ class HostMemory:
         def measure() -> dict[Use, int]:
             return {use: sum(map(allocated_bytes, paths)) for use, paths in files.items()}
 
-        # Memory that is being allocated or freed must not be missing from both `free` and `held`.
+        # A file may grow or shrink while the free memory is read, and those bytes would count as neither free nor held.
+        # So measure the files before and after, and take the larger size.
         before = measure()
         memory = read_memory()
         after = measure()
@@ -182,26 +185,27 @@ class HostMemory:
         plan = state.record.plan
         # Siblings are other nodes of the job that run on this host, and so share its memory.
         nodes = 1 + len(plan.siblings()) if plan is not None else 1
-        if 0 < self._allocation < memory.limit:  # no cgroup enforces it
-            # `min` picks the reading with less free memory.
+        if 0 < self._allocation < memory.limit:
+            # Slurm has granted less than any cgroup enforces. `min` picks the reading with less free memory.
             memory = min(memory, self._read_allocation(file_bytes, nodes, now))
 
         if ranks_bytes is not None:
             # The staging copy is in the ranks' processes, but it is zrun's.
             ranks_bytes = max(0, ranks_bytes - held[Use.STAGING])
-        snapshot = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
-        state_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
+        one_snapshot_bytes = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
+        script_save_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
         reading = Reading(
             free=memory.free,
             limit=memory.limit,
             held=held,
             ranks=ranks_bytes,
-            snapshot=snapshot,
-            state=state_bytes,
+            snapshot=one_snapshot_bytes,
+            state=script_save_bytes,
             nodes=nodes,
         )
         limits = self._limits = self._budget.decide(reading, now)
 
+        # The uses are ordered from the most valuable to the least, so this empties the mirrors before the snapshots.
         unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
         if unwanted and (self._freeing is None or self._freeing.done()):
             self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
@@ -248,7 +252,9 @@ def _are_in_shm(files: dict[Use, list[str]]) -> bool:
 
 
 def _free(paths: Collection[str]) -> None:
+    """Empty the snapshot files at these paths, which are links in the shim's /proc/PID/fd."""
     for path in paths:
         with suppress(OSError):
-            if parse_link(str(Path(path).readlink())):  # the shim may have died meanwhile, and its pid been reused
+            # Check that this is still a snapshot file: the shim may have died meanwhile, and its pid been reused.
+            if parse_link(str(Path(path).readlink())):
                 free_unless_mapped(path)

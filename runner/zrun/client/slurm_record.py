@@ -81,6 +81,7 @@ def locate(folder: RunFolder) -> Path:
 
 
 def read(folder: RunFolder | None) -> SlurmRecord | None:
+    # `decode` gives each missing field an empty value, so without a file the record has no job.
     record = decode(SlurmRecord, read_json(locate(folder)) if folder else {})
     return record if record["job"] else None
 

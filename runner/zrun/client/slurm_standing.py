@@ -50,7 +50,8 @@ class Standing:
     Attributes:
         record: The run's slurm.json. Its `submission` is None if the batch script is the user's own.
         run_state: The state in verdict.json, or "" without that file. It may be from before this Slurm job.
-        facts: The job's fields from scontrol. They are empty without an answer, and None if there was no need to ask.
+        facts: The job's fields from scontrol. They are {} if Slurm did not answer, and None if there was no need to
+            ask, in which case the run counts as released.
         is_stopped: `zrun stop` was given for this Slurm job.
         outlives_failure: zrun's batch script carries on after the run's failure, as after a hardware fault.
         is_resuming: A launch has asked for a resume that no coordinator has taken up yet, so `run_state` is outdated.
@@ -79,6 +80,7 @@ class Standing:
 
     @property
     def is_held(self) -> bool:
+        """Whether the job may still continue the run."""
         return self.phase is not Phase.RELEASED
 
     @property
@@ -88,7 +90,11 @@ class Standing:
 
     @property
     def is_reserved(self) -> bool:
-        """Whether no other launch may take the run. A user's batch script may submit its successor before it ends."""
+        """Whether the job keeps the run even from a launch in another Slurm job. This is narrower than `is_held`.
+
+        A user's own batch script may submit its successor before it ends. That successor must be able to take the run,
+        so once an allocation has begun the run, it stays reserved only if zrun has submitted the job.
+        """
         if self.phase in {Phase.ACTIVE, Phase.ENDING}:
             return self.record["submission"] is not None
         return self.phase in {Phase.WAITING, Phase.STARTING}
@@ -103,6 +109,7 @@ class Standing:
         return phase
 
     def _phase_of_job(self) -> Phase:
+        """Return the phase without regard to `zrun stop`."""
         # A BatchFlag of 0 means an interactive allocation, which has no batch script to continue the run.
         if self.facts is None or self.slurm_state in ENDED or self.facts.get("BatchFlag") == "0":
             return Phase.RELEASED
@@ -111,14 +118,17 @@ class Standing:
 
         goes_on = self.outlives_failure or self.is_resuming
         has_given_up = self.run_state in {JobState.STOPPED, JobState.FAILED} and not goes_on
-        if not self.facts:
+        if not self.facts:  # Slurm did not answer
             return Phase.RELEASED if self.has_begun and has_given_up else Phase.UNKNOWN
         if self.slurm_state in _IN_QUEUE:
             return Phase.WAITING
+
         # An allocation records Slurm's count of restarts when it begins the run. If they differ, this one has not.
         if self.facts.get("Restarts") != str(self.record["restarts"]):
             # A requeued job shows as COMPLETING until its old nodes are free.
             return Phase.WAITING if self.slurm_state == "COMPLETING" else Phase.STARTING
+
+        # The present allocation has begun the run, so the run's own state decides.
         if has_given_up:
             return Phase.RELEASED
         if self.run_state not in FINAL:
@@ -133,12 +143,14 @@ class Standing:
         if self.is_stopped and self.run_state not in {JobState.SUCCEEDED, JobState.FAILED}:
             return JobState.STOPPED
         if not self.has_begun and not self.run_state and self.facts:
+            # The Slurm job has ended before it began the run, so no verdict.json gives a state.
             return JobState.STOPPED if self.was_cancelled else JobState.FAILED
         return self.run_state
 
     @property
     def was_cancelled(self) -> bool:
-        """Slurm keeps no record of an array's task that is cancelled in the queue."""
+        """Whether the job was cancelled."""
+        # Slurm keeps no record of an array's task, such as `12_3`, that is cancelled in the queue.
         return self.slurm_state == "CANCELLED" or (self.slurm_state == FORGOTTEN and "_" in self.job)
 
     def describe(self) -> str:
@@ -161,6 +173,7 @@ class Standing:
 
         changes: dict[str, Any] = {}
         if self.state != self.run_state:
+            # `zrun stop` or the Slurm job's early end has changed the state. The latter gets its own reason below.
             changes = {
                 "state": self.state,
                 "reason": f"stop requested; Slurm job {self.job} does not continue the run",
@@ -176,13 +189,14 @@ class Standing:
 
     def _while_held(self, last: StatusView) -> dict[str, Any]:
         """Return the fields that override the last known status. A `condition` is displayed in place of the state."""
-        is_silent = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}
+        # The run has started in this allocation, so it should have a coordinator, but the caller could reach none.
+        is_unreachable = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}
         parts = [self.describe()]
-        condition = "UNKNOWN" if is_silent or self.phase is Phase.UNKNOWN else None
+        condition = "UNKNOWN" if is_unreachable or self.phase is Phase.UNKNOWN else None
         if self.is_suspended:
             condition = JobState.SUSPENDED
             parts.append("the run continues from where it is when Slurm resumes it")
-        elif is_silent:
+        elif is_unreachable:
             parts.append("no coordinator can be reached from here")
         elif self.phase in {Phase.STARTING, Phase.ACTIVE}:
             parts.append("the run is starting")

@@ -136,7 +136,9 @@ class PastRun(Protocol):
     @property
     def folder(self) -> RunFolder: ...
     @property
-    def state(self) -> str: ...
+    def state(self) -> str:
+        """Its JobState, or "" if it has none yet."""
+
     @property
     def address(self) -> str: ...
     @property
@@ -235,6 +237,7 @@ def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunCh
     """
     if has_begun:
         return replace(_resume_requeued(run, slurm), is_submitted=True)
+    # A run without a state is new. Any other had an earlier Slurm job, whose end may have killed its processes.
     return RunChoice(run.folder, "", requeued=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
 
 
@@ -242,10 +245,13 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # This is `--resume=JOB`. A bare `--resume` is the empty string, and is handled further down.
     if request.resume:
         return _choose_by_id(request, runs, request.resume)
+
+    # Each task of a Slurm job array continues only its own runs.
     task_runs = runs_of_task(request.slurm, runs)
     if request.source is Source.COMMAND:
         return _choose_by_command(request, task_runs)
 
+    # Outside Slurm, a name may also continue a run that an array task has begun.
     choice = _choose_by_name(request, task_runs if request.slurm else runs)
     if choice.folder is not None or request.resume is None or not task_runs:
         return choice
@@ -384,7 +390,7 @@ def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
 
 
 def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
-    """Choose at a standing coordinator, given the newest run of this training there."""
+    """Choose at a standalone coordinator, given the newest run of this training there."""
     job = newest.job
     address = request.place
     if newest.is_live and not request.attach:
@@ -414,6 +420,7 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
 
     exact_matches = [(run, match) for run, match in comparable_runs if match.is_exact]
     if request.resume is not None:
+        # If no run matches exactly, `--resume` also accepts one that was started with other variables.
         with_same_arguments = [(run, match) for run, match in comparable_runs if not match.other_arguments]
         return _choose_for_bare_resume(request, _unedited_first(exact_matches) or with_same_arguments, task_runs)
 
@@ -432,7 +439,7 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
         message = f"starting over; --resume={run.job} would continue that {run.state} run"
         return RunChoice(None, message) if can_continue else _NEW
 
-    # Twins cannot be told apart, so this run might be the other twin's.
+    # The same command has run twice at once. Nothing says which of the two runs this launch should continue.
     if match.has_twin:
         return _explain_twin(request, run)
 

@@ -43,6 +43,7 @@ class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, folder: RunFolder, identity: Identity, *, has_twin: bool) -> "CommandRecord":
+        # A path may have bytes that are not valid UTF-8. JSON cannot hold those, so they are replaced.
         return cls(str(folder.root).encode(errors="replace").decode(), identity.hidden(folder.job), has_twin)
 
     @property

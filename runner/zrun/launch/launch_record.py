@@ -1,10 +1,13 @@
-"""What a launch's run directory holds about the command above it. Each node keeps its own record there.
+"""launch-NODE.json: ties a launch's run directory to the command that has made the launch.
 
-The first node recognizes a launch by command.json. A further node only finds the launches of its command, to follow the
-first node's decisions to pass them over.
+In `zrun bash stages.sh`, the shell script is the *command*, and each torchrun line in it is a *launch*, with a run
+directory of its own. When the command is run again, zrun *passes over*, or skips, the launches that had finished.
 
-The record is launch-NODE.json. When the command ends, its exit status is written beside it, to launch-NODE.status.
-*Format 1* is the record of releases up to 0.4.0, which is only read.
+Each node runs its own copy of the command, and so keeps its own record. The first node decides which launches to pass
+over. The other nodes use their records to find their command's launches, and follow those decisions.
+
+When the command ends, its exit status is written beside the record, to launch-NODE.status.
+*Format 1* is the record of releases up to 0.4.0, which is still read but no longer written.
 """
 
 from contextlib import suppress
@@ -20,19 +23,20 @@ from zrun.launch.identity.old_records import Word
 from zrun.launch.identity.values import Identity
 
 FIRST_NODE: Final = "first"
+"""Stands for NODE in the file names of the first node."""
 
 
 class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """One launch of a command.
 
     Attributes:
-        number: How many launches the command had made before. It identifies no launch.
-        caller: The command's identity, as digests salted with the run's id. None in format 1.
+        number: How many launches the command had made before this one. That may change when the command is run again.
+        caller: The command's settings, words and variables, as digests salted with the run's id. None in format 1.
         variables: The variables that the command and its launcher had set for the ranks, or with None, had unset.
         withheld: The names of the variables that are left out, because they look like credentials.
-        saved: The files that the launch has left, once it has succeeded.
-        results: The size and a digest of each other file that its ranks had written by then.
-        passes_seen: On a further node, how many of the first node's decisions to pass the launch over it has followed.
+        saved: The paths of the launch's checkpoints and its framework's output. None until the launch has succeeded.
+        results: By path, the size and a digest of each other file that its ranks had written when it succeeded.
+        passes_seen: How often this node, if it is not the first, has followed a decision to pass the launch over.
         words: In format 1, the launch's words.
         key: In format 1, what stood for those words in command.json.
         changing_variables: In format 1, the variables that command.json left out.
@@ -56,7 +60,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def locate(folder: RunFolder, node: str, old_command: str = "") -> Path:
-    """Return the record's path. Format 1 had a digest of the command in it."""
+    """Return the record's path. In format 1 that was launch-DIGEST-NODE.json, with `old_command` as the digest."""
     return folder.root / f"launch-{'-'.join(filter(None, (old_command, node)))}.json"
 
 

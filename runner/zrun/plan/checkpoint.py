@@ -32,6 +32,7 @@ class CheckpointCost:
     weights_bytes: float
     save_s: float | None
     load_s: float | None
+    """The time to read each byte once. The function `load_s` below also counts the replicas' repeated reads."""
     staging_s: float | None
 
     def to_json(self) -> dict[str, Any]:

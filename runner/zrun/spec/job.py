@@ -221,6 +221,7 @@ class Plan(_Data, frozen=True):
     # The speeds of the network, the devices and the storage
     routing: Literal["flat", "hierarchical"] | None = None
     intra: float | None = None
+    """The bandwidth within a node. `inter` is that between nodes."""
     inter: float | None = None
     latency_intra_s: float | None = None
     latency_inter_s: float | None = None

@@ -37,7 +37,7 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
             assert isinstance(inner, MappingNode)
             dotted.append((replace(key, text=field.name), inner))
         elif isinstance(value, Scalar) and value.empty and value.text and block.default(field) is None:
-            continue  # an explicit null leaves an optional field unset
+            continue  # an explicit `null`, which is `empty` but has a text, leaves an optional field unset
         else:
             pairs.append((replace(key, text=field.name), _normalize_value(value, field.kind)))
 

@@ -1,7 +1,10 @@
 """Finds the variables that may still be read at a point in a function. The others, such as logits, are not saved.
 
-It works on the syntax tree, which changes less between versions of Python than bytecode does. In doubt, a variable
-counts as live.
+Such a variable is *live*. Before `loss = model(batch)`, `model` and `batch` are live, but `loss` is not, because its
+old value is replaced without being read. The entry point is `live_at`, at the end.
+
+The analysis works on the syntax tree, which changes less between versions of Python than bytecode does. In doubt, a
+variable counts as live.
 """
 
 import ast
@@ -42,6 +45,7 @@ class _LivenessFlow:
         for statement in reversed(statements):
             # Any statement may raise, so whatever an exception's handler reads is live before it.
             after = self._statement(statement, after, exits) | exits.raised
+            # Loops and `finally` blocks are analysed more than once, so keep what earlier visits have found.
             self.live[statement] = self.live.get(statement, frozenset()) | after
         return after
 
@@ -80,9 +84,14 @@ class _LivenessFlow:
         return live
 
     def _loop(self, loop: syntax.Loop, after: Names, exits: _Exits) -> Names:
-        """Go through the body until nothing more becomes live at the loop's turn, where its next pass begins."""
+        """Go through the body until nothing more becomes live at the loop's *turn*, where each iteration begins.
+
+        The *header* is the iterable of a `for`, which is read once before the loop, or the condition of a `while`.
+        """
         is_for = isinstance(loop, ast.For)
         target = loop.target if isinstance(loop, ast.For) else None
+        # At the turn, the loop may end and go to its `else`. A `while` reads its condition there. A `for` assigns to
+        # its target, which may read a variable too, as in `for self.step in steps`.
         at_turn = self._block(loop.orelse, after, exits) | reads(target if is_for else syntax.header_of(loop))
         while True:
             in_body = self._block(loop.body, at_turn, replace(exits, broken=after, continued=at_turn))
@@ -110,7 +119,7 @@ def reads(*nodes: ast.AST | None) -> Names:
         elif isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
             names.add(node.target.id)
         elif is_call_of_locals(node):
-            names.add("locals")
+            names.add("locals")  # so that `vars()` counts as _REFLECTION too
     return frozenset(names)
 
 
@@ -136,11 +145,7 @@ _flow_of: Final = functools.cache(_LivenessFlow)
 
 @functools.cache
 def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = None) -> Names | None:
-    """Return the live variables of a frame within `line`, or before the body of the loop `top_of`. None means all.
-
-    Those in the headers of the enclosing loops are among them, because a resume evaluates the headers again. So
-    are those of the enclosing `with` statements, whose objects have yet to be exited.
-    """
+    """Return the live variables of a frame within `line`, or before the body of the loop `top_of`. None means all."""
     try:
         source = syntax.source_of(file)
     except RefusalError:
@@ -149,26 +154,33 @@ def live_at(code: CodeType, file: str, line: int, top_of: syntax.Loop | None = N
         return None
 
     if top_of is not None:
-        current = [top_of.body[0]]
+        current_statements = [top_of.body[0]]
     else:
         # Leave out a compound statement whose body has begun before this line, because its start has run already.
         covering = syntax.statements_at(scope, line)
-        current = [
+        current_statements = [
             statement
             for statement in covering
             if not any(inner.lineno < line for inner in syntax.inner_statements(statement))
         ]
-        current = current or covering
+        # On a line such as `else:`, that leaves nothing, so fall back on the enclosing statements.
+        current_statements = current_statements or covering
 
     flow = _flow_of(scope)
     # A closure may read its variables at any time.
     live = {*code.co_cellvars, *code.co_freevars}
-    live.update(*(flow.live[statement] for statement in current))
+    live.update(*(flow.live[statement] for statement in current_statements))
+
+    # A resume evaluates the headers of the enclosing loops again.
     live |= reads(*map(syntax.header_of, syntax.loops_at(scope, line)))
+    # The objects of the enclosing `with` statements have yet to be exited.
     blocks = (statement for statement in syntax.statements_at(scope, line) if isinstance(statement, ast.With))
     managers = [item for block in blocks for item in block.items]
     live |= reads(*(item.context_expr for item in managers)) | _bound(item.optional_vars for item in managers)
+
     # At the top level of a module, the variables are globals, which any function may read.
     if scope is source.tree:
         live |= source.globals_of_functions
-    return frozenset(live) if current and _REFLECTION.isdisjoint(live) else None
+
+    # Any variable may be live if the line has no statement, or if code such as `eval` can still run.
+    return frozenset(live) if current_statements and _REFLECTION.isdisjoint(live) else None

@@ -28,7 +28,8 @@ class DataPosition:
     which counts the batches, and returns to a saved count by skipping or rereading them. Its `Cursor` seeks in streams
     and stateful loaders, and lasts as long as the loaders do.
 
-    The argument `seeded` says that the script uses ZrunCallback, which seeds each read itself.
+    A resume from zrun's state calls `load_state_dict`, `fit_to_epoch` and `replay`. A resume from Lightning's own
+    checkpoint uses `seek_from_checkpoint` for a stream, and `restart_at` for a plain DataLoader.
     """
 
     def __init__(self, trainer: Any, managed: ManagedTraining) -> None:
@@ -61,10 +62,15 @@ class DataPosition:
         return list(self._trainer.fit_loop._combined_loader.flattened)
 
     def _validation_loaders(self, needed: Collection[str]) -> dict[str, Any]:
-        """Return the validation loaders by their number. If some are `needed`, have Lightning create them now."""
+        """Return the validation loaders by their number.
+
+        A resume passes the numbers of those whose workers it must restore as `needed`. Lightning may not have created
+        them yet, and is then made to do so now.
+        """
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop.val_loop
         if needed and loop._combined_loader is None:
+            # `setup_data` records this epoch as that of the last reload. Undo that, or later reloads would shift.
             last_reload_epoch = loop._last_val_dl_reload_epoch
             trainer.validating = True
             loop.setup_data()
@@ -83,6 +89,7 @@ class DataPosition:
         source = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
         cursor = self._reader.cursor
         cursor.end_pass()
+        # Lightning may have created new loaders for this epoch, which need a new cursor.
         if list(map(id, cursor.loaders)) != list(map(id, loaders)):
             cursor = Cursor(loaders, self._guard.wrap(self._managed.gather))
         return EpochReader(self._guard, source, self._other_loaders, cursor)
@@ -94,7 +101,7 @@ class DataPosition:
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         """Wrap the fetcher's `__iter__`."""
         if self.resuming and self._fetcher.iterator is not None:
-            return self._fetcher
+            return self._fetcher  # `replay` is about to begin this epoch, at the saved position
         with self._guard:
             self._reader = self._new_reader()
             self._at_first_read = None
@@ -139,6 +146,7 @@ class DataPosition:
         position = self.state_dict()
         # A stream's "mark" is the saved state from which the cursor can seek.
         can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
+        # Lightning's checkpoint already has the position of a loader with a `state_dict` of its own.
         if can_seek and not any(map(has_state_dict, self.loaders)):
             checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._place()})
 
@@ -185,7 +193,10 @@ class DataPosition:
         )
 
     def replay(self, *, seeded: bool) -> None:
-        """Return the loaders to the saved position. Their errors are the script's."""
+        """Return the loaders to the saved position. An error that a loader raises is passed on to the script.
+
+        `seeded` says that the script uses ZrunCallback, which seeds each read itself.
+        """
         target = ReplayTarget.from_state(self._saved)
         if self._moved_to is not None:
             target.move_to(self._moved_to)
@@ -207,7 +218,10 @@ class DataPosition:
     # Resuming from Lightning's checkpoint
 
     def seek_from_checkpoint(self, *, seeded: bool) -> None:
-        """Return to the position of Lightning's checkpoint, at which a stream would begin again. Collective."""
+        """Return to the position that `keep_for_checkpoint` has kept. All ranks must call this.
+
+        Left alone, Lightning would read the stream from its beginning again.
+        """
         trainer = self._trainer
         position = None
         with self._guard:
@@ -217,7 +231,7 @@ class DataPosition:
         if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
             return
         self._saved = position
-        with preserve_states():
+        with preserve_states():  # the replay must leave the global random generators as they are
             self.replay(seeded=seeded)
 
     def restart_at(self, batches: int) -> None:

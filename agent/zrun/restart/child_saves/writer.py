@@ -52,8 +52,10 @@ def report_save(value: object, file: object, guard: Guard) -> None:
         return
 
     writer.saving(value, path)
+    # A process that was started before the training began was taken for one that trains, and has a rank's tracker of
+    # saves. It has now turned out to save for its parent, so mark it as a child.
     if writer.has_saved_weights and (tracker := hooks.installed()) is not None:
-        tracker.rank.child = True  # it was started before the training, and so was taken for a worker that trains
+        tracker.rank.child = True
 
 
 def _find_writer(guard: Guard) -> "_Writer | None":
@@ -75,6 +77,7 @@ def _find_writer(guard: Guard) -> "_Writer | None":
 
 
 def _trains_itself() -> bool:
+    """Whether this process is set up as a rank, and has made a step or joined a process group."""
     tracker = hooks.installed()
     if tracker is None or tracker.rank.child:
         return False
@@ -102,11 +105,13 @@ class _Writer:
         self._guard = guard
         self._training = training
         self._shapes = {tuple(shape) for shape in training.shapes}
+        """The shapes by which a saved value is recognized as the rank's weights."""
         self._ledger = Ledger(Path(training.node_dir), training.attempt, training.rank)
         self._ledger.listeners.append(self._tell_rank)
         self._waiting: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_MAX_WAITING_ENTRIES)
         """The ledger events and their fields that are held back until the save has all its required parts."""
         self._step = 0
+        """The step of the current save."""
         self._saved_parts = Holds(0)
         """The parts of the training state that the current save holds so far."""
         self._required_parts = Holds.WEIGHTS
@@ -131,14 +136,19 @@ class _Writer:
             # From now on, also follow this process's other writes, renames and removals.
             if file_hooks := patches.acquire("child-files"):
                 file_hooks.listen(self._guard.wrap(self._audit))
+
         if holds:
+            # `in_place` says that the file is about to be overwritten, as opposed to renamed over or removed.
             self._preserver.preserve(path, in_place=True)
+
+        # A process that has loaded weights may be a converter. Ignore its file unless it continues a save or a series.
         if self._has_loaded_weights and not self._extends_save(holds) and not is_in_series(self._ledger, path):
-            return  # it may be a converter, rather than a writer that reads its own files back
+            return
 
         if not self._extends_save(holds):
             self._begin_save(value)
         self._saved_parts |= holds
+        # The ranks write checkpoints of their own, so weights alone under a new name may be just an export.
         if holds == Holds.WEIGHTS and ranks_save_weights(self._ledger) and not is_in_series(self._ledger, path):
             self._required_parts = Holds.WEIGHTS | Holds.OPTIMIZER
 
@@ -165,6 +175,8 @@ class _Writer:
         """Return the step of the saved value: that of the fork if it was inherited, or else the rank's present one."""
         tracker = hooks.installed()
         is_first_save = not self._saved_parts
+        # A fork during the training has a copy of the rank's tracker, which shows that steps were made. Its first save
+        # is of the state that it has inherited, unless the rank has sent it the value since.
         if tracker is not None and tracker.resumption.stepped and is_first_save and not _was_sent(value):
             return training_of(tracker.rank).step  # this copy has stood still since the fork
 
@@ -184,12 +196,12 @@ class _Writer:
 
         if event.operation is Operation.WRITE:
             self._preserver.preserve(event.path, in_place=True)
-        elif event.target is not None:
+        elif event.target is not None:  # a rename of a file or a folder
             for path in kept_files.files_of(event.path):
                 target = event.target / path.relative_to(event.path)
                 self._preserver.preserve(target, in_place=False)
                 self._enter_change("moved", path, target=str(target), new=not target.exists())
-        elif event.changes():
+        elif event.changes():  # a removal
             for path in kept_files.files_of(event.path):
                 self._preserver.preserve(path, in_place=False)
                 self._enter_change("removed", path)

@@ -135,7 +135,7 @@ class ProgramSaver(Saver):
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the program saves its last step
         rank = self._rank
         job_step = self._training.step
-        rank.boundary = job_step
+        rank.boundary = job_step  # if the next step raises, this becomes the next attempt's `save_at`
         is_timed = self.timer.due(job_step)
         # An earlier attempt raised after this step. A save here lets further retries begin just before the error.
         is_retry = job_step == rank.settings.save_at

@@ -1,4 +1,4 @@
-"""Has an extra save written in a hidden folder beside its place, and renames it once it is complete.
+"""Lets the program write an extra save in a hidden folder, and moves it to its final path once it is complete.
 
 An *extra save* is a checkpoint that the program writes at zrun's request. `ExtraSaves` keeps the list of them. Inside
 its `untracked()`, file operations are zrun's own, and are not recorded as the script's.
@@ -31,10 +31,12 @@ class Staging:
         self._extras = extras
         self.target = target.absolute()
         self._real_target = Path(name_of(target))
+        """The target, with the symbolic links in its parent directories resolved."""
         self.folder = extras.scratch_in(self._real_target.parent, "unfinished")
+        """The hidden folder, which lies beside the target."""
         self.path = self.folder / target.stem
         self.when_published: list[Callable[[], object]] = []
-        """For the hooks around the program's save, whose work needs the files under their final name."""
+        """Callbacks that need the files under their final name. Hooks add them, and the caller runs them."""
 
     def obstacle(self) -> str:
         """Return why the save cannot go to its target, or "" if it can."""
@@ -54,7 +56,10 @@ class Staging:
             _current.clear()
 
     def publish(self, step: int, *, requested: bool, **facts: Any) -> None:
-        """Sync the save, record it, and give it its final name. Raises OSError."""
+        """Sync the save, record it, and give it its final name. Raises OSError.
+
+        `requested` says that the user has asked for the save. It is stored in the save's record, as are the `facts`.
+        """
         if not os.path.lexists(self.path):
             raise FileNotFoundError(f"the program has written nothing to {self.path}")
         with self._extras.untracked():
@@ -76,7 +81,8 @@ class Staging:
         """Publish file by file where a rename is impossible. `changing` leaves a note in case a kill interrupts it."""
         with partial_saves.changing(self._real_target, self.folder, source=self.path):
             moves.move_files(self.path, self.target)
-        self._extras.record_follow_up(self.target)  # a bucket may have given the files new times
+        # The record tells later whether the files have changed. Update it, because a bucket may give them new times.
+        self._extras.record_follow_up(self.target)
 
     def _take_in_strays(self) -> None:
         """Move into the save any files that the program has written directly to the target, as a subclass may."""
@@ -99,9 +105,10 @@ class Staging:
         return True
 
     def abandon(self) -> None:
-        """Call on every rank after a failure.
+        """Discard a save that has failed. Call on every rank.
 
-        A directory that has appeared at the target must not pass for a checkpoint. Nothing proves who has written it.
+        If a directory has appeared at the target meanwhile, a resume could take it for a complete checkpoint. It is
+        renamed and not deleted, because something other than this save may have written it.
         """
         if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
             with suppress(OSError), self._extras.untracked():
@@ -120,6 +127,7 @@ class Staging:
 
 
 _current: list[Staging] = []
+"""Holds the one Staging that is inside its `writing` block, and is otherwise empty."""
 
 
 def current() -> Staging | None:

@@ -48,13 +48,19 @@ class _Writers:
         """The directories of this attempt, because Trainer opens its directory several times."""
 
     def create(self, original: Callable[..., Any], writer: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Wrap `SummaryWriter.__init__`.
+
+        Say that attempt 1 has written to `logs/version_3`, and attempt 2 requests `logs/version_4`. Both have the key
+        `logs*`, under which attempt 2 finds the previous directory, and so it writes to `logs/version_3` too.
+        """
         key = previous = None
         with self._guard:
             call = inspect.signature(original).bind(writer, *args, **kwargs)
             arguments = call.arguments
             requested = str(arguments.get("log_dir") or "")
+            # Without a `log_dir`, SummaryWriter generates one from the time and its argument `comment`.
             is_generated = not requested or _GENERATED.search(requested)
-            if is_generated and not self._rank.child:
+            if is_generated and not self._rank.child:  # a forked child of the rank keeps the directory that it asks for
                 key = _GENERATED.sub("*", requested) or f"default:{arguments.get('comment', '')}"
                 previous = self._used_by_requested.get(requested) or self._run_ids.previous(key)
                 arguments["log_dir"] = previous or arguments.get("log_dir")
@@ -102,15 +108,17 @@ class _Purger:
         if not current_step and not global_step:
             return  # hyperparameters, or an evaluation before training
 
-        # Only rank 0 may write a marker, because the files of several ranks are read in any order. Any other rank
-        # records _OTHER_UNIT, which rules out a marker in this directory.
-        knows_step = training_of(rank).has_restored and rank.rank == 0
-        lead = max(-1, min(int(global_step) - current_step, _OTHER_UNIT)) if knows_step else _OTHER_UNIT
+        # The lost steps are known only if zrun restores the training itself. And only rank 0 may write a marker,
+        # because the files of several ranks are read in any order. Otherwise _OTHER_UNIT rules out a marker here.
+        may_purge = training_of(rank).has_restored and rank.rank == 0
+        # The lead is clamped to the range from -1 to _OTHER_UNIT. So a curve that counts epochs has a lead of -1.
+        lead = max(-1, min(int(global_step) - current_step, _OTHER_UNIT)) if may_purge else _OTHER_UNIT
         if directory not in self._largest_leads or lead > self._largest_leads[directory]:
             self._on_largest_lead(writer, directory, lead)
 
     def _on_largest_lead(self, writer: Any, directory: str, lead: int) -> None:
-        """Store the lead as the suffix of an empty file. Before this attempt's first point, write the marker."""
+        """Store a new largest lead for later attempts. Before this attempt's first point, also write the marker."""
+        # Each lead is stored as the suffix of an empty file, such as `tensorboard-DIGEST.-1`.
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
         earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
         is_first_point = directory not in self._largest_leads

@@ -1,7 +1,10 @@
 """Takes and loads the state of a stream (an IterableDataset) that is read in a DataLoader's workers.
 
-A *mark* is the stream's state before one batch, with a *part* from each worker. The `Track` counts the batches of a
-pass, says when a mark is due, and keeps the marks, or else the *obstacle*, the reason why there can be none.
+A *mark* is the stream's state before one batch, from which a resume can continue without reading the earlier batches.
+Each worker has its own copy of the stream, and so contributes one *part* of the mark.
+
+The caller's `Track` counts the batches of a pass over the loader, says when a mark is due, and keeps the marks. After
+its `give_up`, it has an *obstacle*, which is the reason why no marks can be taken.
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -15,25 +18,33 @@ from zrun.state.marks.track import Mark, Track
 
 
 class InWorkers(Source):
-    """A stream of which each loader worker has a copy.
+    """Collects marks from a loader's workers, and starts new workers at a mark.
 
-    The request for a mark goes through the workers' queues of indices, so each takes its state before its batch of the
-    same round, and sends it along with that batch. A worker that has no turn in that round has ended.
+    The request for a mark goes through the workers' queues of indices. Each worker takes its state just before its next
+    batch, and sends both together. With two workers, the batches may arrive like this:
 
-    With two workers, the parts may thus arrive with batches 10 and 11. Batch 12 comes without a part, which completes
-    the mark for position 10. `follower` gives access to the *pool*, the worker processes of torch's iterator.
+        8 and 9   without a part, because they were prefetched before the request
+        10        with worker 0's part, which begins the mark for position 10
+        11        with worker 1's part
+        12        without a part, which shows that the mark is complete
+
+    The parts cannot simply be counted, because a worker whose stream has ended sends none.
     """
 
     def __init__(self, loader: Any, follower: PoolFollower) -> None:
         super().__init__(loader)
         self._follower = follower
+        """Finds the *pool* of one of torch's iterators, through which zrun talks to that iterator's workers."""
         self._followed = follower.follow(loader)
+        """The follower's record of this loader, which includes the settings for its next pass."""
         self._is_requested = False
         self._mark: Mark | None = None
         """The parts that have arrived."""
         self._cost_s = 0.0
+        """The longest time that a worker has needed to take its part."""
 
     def before_read(self, track: Track, iterator: Any) -> None:
+        """Request the workers' states if a mark is due."""
         if not self._is_requested and track.wants_mark():
             if (pool := self._follower.pool_of(iterator)) is None:
                 track.give_up("the loader's workers were started before the training")
@@ -42,27 +53,31 @@ class InWorkers(Source):
                 self._is_requested = True
 
     def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:
+        """Take the part that has come with this batch, if any. `digest` is the batch's checksum."""
         if not self._is_requested or (pool := self._follower.pool_of(iterator)) is None:
             return
         pool.collect()
         # `_rcvd_idx` is the number of the next batch that torch will return.
-        taken = pool.stream_states.pop(iterator._rcvd_idx - 1, None)
-        if taken is None:
+        answer = pool.stream_states.pop(iterator._rcvd_idx - 1, None)
+        if answer is None:
             self._complete(track)
-        elif taken.part is None:
+        elif answer.part is None:
+            # The worker could not take its stream's state.
             self._mark = None
-            track.give_up(taken.obstacle)
+            track.give_up(answer.obstacle)
         elif not track.obstacle:
             self._mark = self._mark or Mark(track.position, [], digest, track.read_s)
-            self._mark.parts.append(taken.part | {"seed": pool.seed})
-            self._cost_s = max(self._cost_s, taken.cost_s)
+            self._mark.parts.append(answer.part | {"seed": pool.seed})
+            self._cost_s = max(self._cost_s, answer.cost_s)
 
     def _complete(self, track: Track) -> None:
+        """Hand the mark to the track. If no part has arrived yet, keep waiting."""
         if self._mark is not None:
             track.add(self._mark, self._cost_s)
             self._clear_request()
 
     def open(self, mark: Mark, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Return an iterator whose new workers continue at the mark, with the seed that the old ones had."""
         stop_workers(self.loader)
         # The follower hands these to the new workers that `iterate` starts.
         self._followed.next_pass.seed = mark.parts[0]["seed"]
@@ -74,6 +89,7 @@ class InWorkers(Source):
             self._followed.next_pass.stream_parts = None
 
     def undo(self) -> None:
+        """Discard the workers that `open` has started, because the resume does not use that mark after all."""
         stop_workers(self.loader)
         self._clear_request()
 

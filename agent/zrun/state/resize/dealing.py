@@ -3,9 +3,12 @@
 The order is the same on any number of ranks if torch's DistributedSampler or Accelerate does the dealing. Of any other
 loader, zrun knows only that each rank keeps its own order while the ranks stay the same.
 
-This serves a resume with another global batch. If the old and the new loader's `order` have the same name, the epoch
-can continue at the same sample. `rotate` then shifts the order so that this sample begins a step. It can shift by at
-most the `padding`, the number of samples that the loader repeats to give all ranks equal shares.
+This serves a resume with another global batch. `describe` names the order, such as "1000 with seed 0". If the old
+and the new order have the same name, the epoch can continue at the same sample.
+
+Say that 320 samples are trained, and the new global batch is 48, so that a step begins at 336 but not at 320. `rotate`
+then moves the order's last 16 samples to its front, which puts the first untrained sample at 336. Those 16 are still
+trained if the loader has as much *padding*: samples from the front that it repeats at the end to even the shares.
 
 Accelerate's *dealer* is the object that splits the data among the ranks. The *base* is the DataLoader in any wrappers.
 """
@@ -39,6 +42,8 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
         return unknown
 
     sampler = batch_sampler.sampler
+    # Find how many of the sampler's batches the ranks read at once. Whatever splits the data knows that better than
+    # the caller. With Accelerate's `split_batches`, all ranks divide a single batch among them.
     if dealer is not None:
         replicas = 1 if dealer.split_batches else getattr(dealer, "num_processes", replicas)
     elif isinstance(sampler, DistributedSampler):
@@ -71,7 +76,8 @@ def _is_split_known(base: Any, sampler: Any, replicas: int) -> bool:
     if replicas != 1:
         return False  # the script splits the data in its own way
 
-    # Accelerate adds its dealer only on several ranks. That moves a sampler's saved state, so the order must need none.
+    # There is one rank now. On several, Accelerate would wrap the sampler in a dealer, and the sampler's saved state
+    # would no longer be found at its old place. So the order carries over only if it does not depend on that state.
     needs_no_state = type(sampler) is SequentialSampler or type(sampler).__module__ == "accelerate.data_loader"
     return needs_no_state or isinstance(base.dataset, IterableDataset)
 
@@ -83,6 +89,7 @@ def _count_padding(dealer: Any, batch_sampler: Any, samples_read: int) -> int:
         return 0
     if dealer is None and type(sampler) is DistributedSampler:
         return max(0, sampler.total_size - (length_of(sampler.dataset) or 0))
+    # With `even_batches`, Accelerate fills up the last batch of every rank.
     if getattr(dealer, "even_batches", False) and type(batch_sampler) is BatchSampler:
         return samples_read - len(sampler)
     return 0
@@ -102,6 +109,7 @@ def needs_same_ranks(loader: Any) -> bool:
 
 
 def _find_base(loader: Any) -> Any:
+    """Return the DataLoader inside the loader's wrappers, or None if this is another kind of iterable."""
     if layers(loader) and isinstance(unwrap(loader), DataLoader):
         return unwrap(loader)
     return None
@@ -146,19 +154,24 @@ def _name_sampler(sampler: Any) -> str:
 
 
 def rotate(loader: Any, offset: int) -> Patches | None:
-    """Move the last `offset` samples of the loader's order to its front, until the result is removed."""
+    """Move the last `offset` samples of the loader's order to its front, until the returned hooks are removed."""
     patches = acquire(_FEATURE)
     if patches is None:
         return None
     batch_sampler = _find_batch_sampler(unwrap(loader))
 
     def rotate_batches(original: Callable[[Any], Iterator[Any]], instance: Any) -> Iterator[Any]:
+        """Under Accelerate, the batch sampler yields the batches of all ranks. Join them, rotate, and cut again."""
         if instance is not batch_sampler:
             return original(instance)
         order = list(chain.from_iterable(original(instance)))
         return original(BatchSampler(order[-offset:] + order[:-offset], instance.batch_size, drop_last=False))
 
     def rotate_shares(original: Callable[[Any], Iterator[Any]], instance: Any) -> Iterator[Any]:
+        """A DistributedSampler yields only this rank's share. Rotate the whole order, and take the share again.
+
+        With an offset of 1, `a b c d e` becomes `e a b c d`, and is padded to `e a b c d e`. Rank 1 of 2 gets `a c e`.
+        """
         if instance is not batch_sampler.sampler:
             return original(instance)
         # A copy of the sampler for a single rank yields the whole order, without padding.

@@ -4,13 +4,12 @@ This allows resharding: state saved by 4 ranks loads on 2 or 3, and state saved 
 provided that names and shapes match.
 
 A *shard* is the part of a tensor that this rank wants, and a *chunk* is a part that some rank has stored. If 4 ranks
-have saved 8 rows, rank 0 of 2 fills its rows 0 to 3 from the chunks with rows 0 to 1 and 2 to 3. The manifest either
-lists the chunks, or has a *catalog* that says which rank stores which *piece*; that rank's file then has an index with
-the byte range.
+have saved 8 rows, rank 0 of 2 fills its rows 0 to 3 from the chunks with rows 0 to 1 and 2 to 3.
 
-A tensor that differed between ranks is also stored under per-rank names. An *omitted* chunk is a frozen weight of which
-only the checksum, its *content id*, was saved. Its content comes from the script's own tensor, from zrun's store of
-frozen weights, or from the base model's files.
+A tensor that differed between ranks has a shared copy, `weight`, and also per-rank copies such as `weight#rank-1`.
+
+An *omitted* chunk is a frozen weight of which only the checksum was saved. Its content comes from the script's own
+tensor, from zrun's store of frozen weights, or from the base model's files.
 """
 
 import math
@@ -75,9 +74,12 @@ class CheckpointReader:
         self._open = ExitStack()
         self._frozen_store = StoredShards(store_of(folder) if manifest.omitted else None, rank)
         self.lacking: list[str] | None = None
-        """If set, `fill` leaves an omitted tensor that it cannot find as it is, and adds its name here."""
+        """A caller sets this to a list to tolerate omitted tensors that cannot be found.
+
+        `fill` then leaves such a tensor as it is and adds its name here, instead of raising.
+        """
         self.model_device = torch.device("cpu")
-        """Where the model is that this state is loaded into. See `placement`."""
+        """The device of the model that is being restored. The caller sets it, and only placement.py reads it."""
         self._open_folder: OpenFolder | None = None
         """The checkpoint's folder, which is open inside the `with` block."""
         self.values = _values_of_rank(manifest, rank) if self.same_world else _shared_values(manifest)
@@ -85,7 +87,7 @@ class CheckpointReader:
 
     @cached_property
     def model_files(self) -> ModelFiles:
-        """Where omitted tensors may be."""
+        """The base model's files, in which omitted tensors are looked for."""
         return ModelFiles(self.manifest.omitted.model_files if self.manifest.omitted else ())
 
     def __enter__(self) -> Self:
@@ -118,7 +120,7 @@ class CheckpointReader:
         """The whole tensor on the CPU."""
         tensor = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
         self.fill(Shard.whole(name, tensor))
-        if self.lacking is not None and name in self.lacking:  # there is no value to leave
+        if self.lacking is not None and name in self.lacking:  # `fill` has left the new tensor uninitialized
             raise self._missing(name)
         return tensor
 
@@ -189,14 +191,20 @@ class CheckpointReader:
         return not has_same_axes or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
-        """Chunks of the stored tensor `name`, among them all that overlap the shard."""
+        """Return chunks of the stored tensor `name`, among them all that overlap the shard.
+
+        The manifest either lists the chunks, or has a *catalog* of *pieces*. A piece says only which rank has stored
+        which part of the tensor, and `_locate` turns it into a chunk by adding its byte range.
+        """
         catalog = self.manifest.catalog
         listed = self.manifest.tensors[name].chunks
         if listed or catalog is None:
             return listed
+
         if name in catalog.shared:
             pieces = catalog.overlapping(name, shard.offsets, tuple(shard.local.shape))
         else:
+            # This is a per-rank copy. `split_rank` turns "weight#rank-1" into ("weight", 1).
             pieces = catalog.own(*split_rank(name))
         return [self._locate(name, piece) for piece in pieces]
 
@@ -220,6 +228,7 @@ class CheckpointReader:
         present = shard.local.detach()
         for axis, (begin, end) in enumerate(overlap):
             present = present.narrow(axis, begin - shard.offsets[axis], end - begin)
+        # `frozen.local` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
         if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
             return
 
@@ -250,8 +259,10 @@ class CheckpointReader:
             raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
 
         if is_same_piece and _is_plain(target) and dtype == target.dtype:
+            # The bytes can go straight into the tensor.
             self._reads.read(source, target)
         else:
+            # The bytes go to a buffer, from which `_copy_overlap` takes the shard's part.
             self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
 
     def _file(self, name: str) -> OpenFile:
@@ -277,6 +288,7 @@ def _shared_values(manifest: Manifest) -> dict[str, Any]:
 def _values_of_rank(manifest: Manifest, rank: int) -> dict[str, Any]:
     """Return the shared values without those that only other ranks had, and with this rank's overrides."""
     values = _shared_values(manifest)
+    # HOLDERS maps each key that only some ranks had to the list of those ranks.
     for key, holders in manifest.values.get(HOLDERS, {}).items():
         if rank not in holders:
             values.pop(key, None)
@@ -295,6 +307,7 @@ def describe_places(model_files: Iterable[str], store: Path | None = None) -> st
 
 
 def _frozen(chunk: Chunk, entry: TensorEntry) -> FrozenShard:
+    """Describe an omitted chunk in the form by which its content is looked up."""
     dtype = dtype_of(entry.dtype, chunk.file)
     return FrozenShard(chunk.digest, dtype, tuple(entry.shape), tuple(chunk.offsets), tuple(chunk.shape))
 

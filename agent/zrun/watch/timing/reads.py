@@ -30,20 +30,25 @@ class ReadTimer:
         """The part of the time account to which the read in progress is charged."""
         self._mark = 0.0
         self._idle: IdleTimer | None = None
+        """None on a CPU. The device is looked for at the first timed read."""
         self._looked_for_device = False
         self._unsampled_s = 0.0
+        """The time spent in reads since the last `_sample`."""
         self._waited_s: Counter[LoaderInfo] = Counter()
 
     def begin(self, part: Part) -> bool:
         """Return whether the read is timed, in which case `end` must follow."""
+        # The keeper counts waits only after the first step, and outside evaluations and saves.
         if self._part is not None or not self._keeper.counts_waits:
             return False
 
         if not self._looked_for_device:
             self._looked_for_device = True
             self._idle = find_idle_timer(self._keeper)
-            self._keeper.sees |= SEES_READS
+            self._keeper.sees |= SEES_READS  # tells the account's readers that waits for data are measured
             if self._idle is not None:
+                # A GPU's idle time is known only later, so the keeper calls `settle` after each step to charge it.
+                # `hidden` keeps torch.compile from tracing that call.
                 self._keeper.settle = dynamo.hidden(self._guard.wrap(self._idle.settle))
 
         if self._idle is not None:
@@ -53,7 +58,7 @@ class ReadTimer:
         return True
 
     def end(self, workers: int, *, persistent: bool) -> None:
-        """Charge the read that `begin` has started. The arguments describe its loader."""
+        """Charge the read that `begin` has started. Pass its loader's `num_workers` and `persistent_workers`."""
         part = self._part
         assert part is not None
         self._part = None
@@ -71,6 +76,7 @@ class ReadTimer:
         """Attribute the waits since the last sample to this loader, and publish the one that has cost most."""
         stack: Any = traceback.walk_stack(sys._getframe())  # noqa: SLF001 - the documented way to the current frame
         frames = [(frame.f_code.co_filename, line) for frame, line in stack]
+        # A loader is identified by the line of the script that reads it, and by its settings.
         loader = LoaderInfo(user_line(frames[::-1]) or "", workers, persistent)
         self._waited_s[loader] += self._unsampled_s  # type: ignore[assignment]  # a Counter takes floats too
         self._unsampled_s = 0.0

@@ -1,9 +1,10 @@
 """The latest report from each node, with its arrival time and rank rows.
 
-Rows stay packed until first use and are then cached until the next report.
+A report has one *row* for each rank, with that rank's progress. A job's rows arrive packed into a *block* of bytes.
+They are unpacked at their first use, and then cached until the next report.
 
-A *row* is one rank's heartbeat. A *beat* is a short report with only the parts that change all the time, such as the
-rows. It is merged into the node's last full report when someone reads that.
+A *beat* is a short report with only the parts that change all the time, such as the rows. It is merged into the node's
+last full report when someone reads that.
 
 Two clocks appear. The *machine clock* is that of the jobs' state machines. The *silence clock* leaves out the
 coordinator's own stalls, and so measures for how long a node has really been silent.
@@ -24,10 +25,10 @@ from zrun.wire.usage import NodeUsage
 
 @dataclass(slots=True)
 class RowCache:
-    """Values derived from a node's latest report and heartbeat. The dicts' keys are (job, attempt)."""
+    """Values derived from a node's latest report and beat. The dicts' keys are (job, attempt)."""
 
     report: NodeReport | None = None
-    """The report with the heartbeat applied."""
+    """The full report, merged with the beat."""
     rows: dict[tuple[str, int], list[RankRow]] = field(default_factory=dict)
     done: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     """How many ranks are here, and the newest step that all of them have completed."""
@@ -65,7 +66,7 @@ class NodeEntry:
     renewed: float = -math.inf
     """When a shim last renewed the lease for its stalled agent, on the silence clock."""
     absent_at: float = -math.inf
-    """When it was last absent, on the silence clock. Its ranks may have done anything until then."""
+    """When it was last found out of contact, on the silence clock. What its ranks did until then is unknown."""
     died: float | None = None
     """When this incarnation was found to be dead, on the silence clock."""
 
@@ -74,7 +75,7 @@ class NodeEntry:
     """Serial of the latest report; 0 if there is none."""
     _report: NodeReport | None = None
     _beat: bytes | None = None
-    """A heartbeat that updates `_report`. It stays packed: 10,000 arrive per second, and freeing one object is ten
+    """The newest beat since `_report`. It stays packed: 10,000 arrive per second, and freeing one object is ten
     times cheaper than freeing ten scattered ones.
     """
     _last: dict[str, JobReport] = field(default_factory=dict)
@@ -87,7 +88,8 @@ class NodeEntry:
         if self._beat is None:
             return self._report
 
-        # The metrics' thread reads this too. It fills only the cache, which a newer report or heartbeat discards.
+        # The thread that serves metrics calls this too, while a new report may arrive. So `_beat` is tested again, and
+        # the merged report goes only into the cache, which a newer report or beat discards.
         cache = self._row_cache()
         if cache.report is None and self._beat is not None and self._report is not None:
             cache.report = join(self._report, unpack(self._beat))
@@ -111,7 +113,7 @@ class NodeEntry:
         return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last=self._last)
 
     def take_beat(self, serial: int, beat: bytes) -> None:
-        """Store a report in which only the heartbeat part changed."""
+        """Store a beat in place of the previous one."""
         self.serial = serial
         self._beat = beat
         self._cache = None
@@ -215,7 +217,10 @@ class NodeTable:
         self.nodes: dict[str, NodeEntry] = {}
 
     def take(self, report: NodeReport, heard: float, came: float) -> NodeEntry | None:
-        """Store a report and return its node; None if the report is stale or from another incarnation."""
+        """Store a report and return its node; None if the report is stale or from another incarnation.
+
+        `heard` is its time of arrival on the silence clock, and `came` is the same moment on the machine clock.
+        """
         node_entry = self.nodes.get(report.node)
         if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.serial:
             return None
@@ -226,7 +231,7 @@ class NodeTable:
         return node_entry
 
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
-        """Like `take`, for a report in which only the heartbeat part changed."""
+        """Like `take`, but for a beat."""
         node_entry = self.nodes.get(node)
         # A beat needs a full report to update, so the node's serial must not be 0. It must also be newer.
         if node_entry is None or not 0 < node_entry.serial < serial:

@@ -2,10 +2,10 @@
 
 Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
 inside each interpreter, and the script sees only the user's own value. Without a C compiler, or if the user has
-turned the library off, the variable is set.
+turned the library off, PYTHONPATH itself is set.
 
-Both variables outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's installation
-and the user's own cache, never a temporary folder.
+LD_PRELOAD and PYTHONPATH outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's
+installation and the user's own cache, never a temporary folder.
 
 The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
 have to be written into the user's environment.

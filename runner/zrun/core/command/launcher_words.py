@@ -27,6 +27,7 @@ def mentions_launcher(words: Sequence[str]) -> bool:
 def _is_launcher(words: list[str]) -> bool:
     """Whether the first word after any prefixes is a launcher that has something to launch."""
     for index, word in enumerate(words):
+        # Drop a program's directory. An assignment such as `PATH=/opt/bin` must stay whole to match _PREFIX.
         name = word if "=" in word else word.rpartition("/")[2]
         rest = words[index + 1 :]
         if name in _PROGRAMS or name in _MODULES or [name, *rest[:1]] == ["accelerate", "launch"]:

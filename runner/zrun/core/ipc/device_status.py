@@ -51,7 +51,7 @@ class DeviceStatus(NamedTuple):
         thread that polls is blocked in the driver.
 
         A device that keeps advancing without collectives may just have a deep queue, as in batch inference. The longer
-        it has done so, the longer an event must be pending.
+        it has done so, the longer an event must be pending: after 20 s of such advances, it takes 20 s and not 0.7 s.
         """
         advanced_s = self.pending_since - max(self.host_moved_at, self.moved_at)
         return beat_at - self.pending_since >= min(max(_STALLED_S, advanced_s), _LONGEST_QUEUE_S)

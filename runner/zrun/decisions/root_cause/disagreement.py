@@ -4,11 +4,8 @@ That shows as an early exit, as different collectives or as different sizes, and
 peer. Any of the ranks may have the bug, so the verdict lists them all, in groups. It keeps its fault class, which
 selects the restart budget.
 
-In the arguments below, `stall` is the hang detector's suspicion, and `roll` has the ranks' positions at a failure.
-
-`roll.because` is set only if the ranks' collectives do not match. A `RankPath` is one group of ranks at the same place,
-such as `rank 0 in all_reduce at train.py:20`. `weigh` tells a rank's own error (CAUSE) from one that only reports a
-lost peer (ECHO), and from an end that zrun has caused (OURS).
+A `RankPath` is one group of ranks at the same place, such as `rank 0 in all_reduce at train.py:20`. The groups come
+from `stall`, the hang detector's suspicion, or from `roll`, the roll call of the ranks' positions at a failure.
 """
 
 from collections.abc import Sequence
@@ -52,6 +49,7 @@ def attribute_to_paths(
         return verdict
 
     paths = _mark_exits(paths, failures)
+    # The failures may add the script's line to a group, and the call that its ranks were in.
     lines = {failure.rank: failure.where for failure in failures if failure.where}
     calls = {failure.rank: call for failure in failures if (call := find_call(failure))}
     paths = add_source_lines(paths, lines, calls)
@@ -59,16 +57,12 @@ def attribute_to_paths(
 
 
 def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled | None) -> bool:
-    """Return whether the verdict's hang or failure is only the symptom of different paths.
-
-    A hang is such a symptom after mismatched collectives, an early exit or a proved deadlock. A crash is one if a rank
-    has exited early, if DDP has raised while other ranks are in a collective, or if a mismatch has led to an abort or a
-    lost peer. A failure that a leak explains (`growth`) never is.
-    """
+    """Return whether the verdict's hang or failure is only the symptom of different paths."""
     failure = verdict.failure
+    # A roll call gives a reason, `because`, only if the ranks' collectives do not match.
     has_mismatch = roll is not None and bool(roll.because)
     if failure is not None and failure.growth is not None:
-        return False
+        return False  # a leak explains the failure
 
     if verdict.fault is FaultClass.HANG:
         if stall is None:
@@ -82,10 +76,11 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
     if _has_exited(verdict):
         return True
     if roll is not None and is_refused_by_ddp(failure):
-        # `verdict.alike` has the ranks on which DDP has raised.
+        # DDP has raised on the ranks in `verdict.alike`. They disagree with any other group that is in a collective.
         return any(path.collective and set(path.ranks).isdisjoint(verdict.alike) for path in roll.paths)
 
-    # A rank that has raised an error of its own may enter other collectives as it cleans up.
+    # A rank that has raised an error of its own may enter other collectives as it cleans up. So a mismatch is the cause
+    # only if the failure is an abort in native code, or an ECHO: an error that merely reports a lost peer.
     is_symptom = failure.code == ErrorCode.NATIVE_ABORT or weigh(failure) is Weight.ECHO
     return has_mismatch and is_symptom
 
@@ -94,7 +89,7 @@ def is_refused_by_ddp(failure: Failure) -> bool:
     """Whether DDP itself has raised, as it does in the step after one in which a rank left out an all-reduce."""
     is_plain_error = failure.exception == "RuntimeError" and failure.code == FailureKind.RAISED
     in_ddp = raising_file(failure.traceback).endswith("/torch/nn/parallel/distributed.py")
-    return is_plain_error and in_ddp and weigh(failure) is Weight.CAUSE
+    return is_plain_error and in_ddp and weigh(failure) is Weight.CAUSE  # the rank's own error, and not a lost peer
 
 
 def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list[Failure]:
@@ -102,10 +97,12 @@ def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list
 
     An agent reports an exit with code 0 only if another rank on the same node fails. Otherwise only `roll` shows it.
     """
+    # Leave out the ranks that zrun itself has ended.
     symptoms = [failure for failure in failures if weigh(failure) is not Weight.OURS]
     exits = [path for path in roll.paths if path.exited]
     if not symptoms or not exits:
         return []
+    # The exit explains the failures only if each of them reports a lost peer, and none is a timeout.
     if any(weigh(failure) is not Weight.ECHO or is_collective_timeout(failure) for failure in symptoms):
         return []
 

@@ -200,15 +200,7 @@ class PairTest:
         return now - max(self.reducing.values()) if len(self.reducing) == len(self.nodes) else None
 
     def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
-        """Set the result once no further answer can change it.
-
-        For a node that has not answered, the first of these cases applies:
-
-            it is in the all-reduce, and its partner has failed    it is given the partner's error
-            its partner could not even start the test              _NO_ANSWER
-            it has disconnected, or the deadline has passed        _NO_ANSWER
-            otherwise                                              the result stays None
-        """
+        """Set the result once no further answer can change it. A node that has not answered gets an assumed outcome."""
         awaited = [node for node in self.nodes if node not in self.outcomes]
         failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
         has_not_started = failure is not None and failure.stage == "startup"
@@ -296,7 +288,10 @@ class Check:
     def _set_aside(
         self, certain: CheckVerdict, results: Sequence[PairResult], overdue: Sequence[PairTest], limit_s: float
     ) -> CheckVerdict | None:
-        """Return the verdict if the job can do without every node that the overdue tests could still blame."""
+        """Return the verdict if the job can do without every node that the overdue tests could still blame.
+
+        `certain` is the verdict of the finished tests alone. A result of None means that the check must keep waiting.
+        """
         # Judge the check as if all overdue tests had failed.
         late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
         worst_case = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])

@@ -37,14 +37,17 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
         console.say("zrun: serving your runs read-only; press Ctrl-C to exit")
         print_url(address, page)
 
+    # `--all` by itself needs no particular run.
     target = None if all_runs and not job and not coordinator else _select(job, coordinator)
-    # An embedded coordinator still responds for a few seconds after its job has ended.
+    # Prefer the live dashboard, unless an option asks for the read-only one. A job's own coordinator still responds for
+    # a few seconds after the job has ended, so for such a job only a standalone one (`target.coordinator`) is asked.
     if target is not None and not all_runs and port is None and (target.coordinator or not target.final()):
         try:
             with target.live_client() as client:
                 print_url(client.address, client.page)
                 return 0
         except (UnreachableError, NotAllowedError):
+            # That is an error if the coordinator should be running. Otherwise serve the run's files.
             if target.coordinator or (target.folder and is_supervised(target.folder)):
                 raise
 

@@ -42,6 +42,7 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     for folder in folders:
         if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
+            # Suggest --unfinished only if the run's own state would then allow the deletion.
             if not find_obstacle(folder, [], unfinished=True):
                 hint += ", or pass --unfinished if it was interrupted"
             # An obstacle such as "it is still running" is about the run's own state. The hint fits no other kind.
