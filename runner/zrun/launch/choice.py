@@ -237,7 +237,7 @@ def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunCh
     """
     if has_begun:
         return replace(_resume_requeued(run, slurm), is_submitted=True)
-    # A run without a state is new. Any other had an earlier Slurm job, whose end may have killed its processes.
+    # A run without a state is new. Any other may have lost its processes when an earlier Slurm job ended.
     return RunChoice(run.folder, "", requeued=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
 
 
@@ -259,7 +259,7 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # The name alone would start a new run, but a bare `--resume` also continues one that has failed or was stopped.
     if run := last_of_training(task_runs):
         return _resume_on_request(request, run)
-    return _choose_for_bare_resume(request, [], task_runs)
+    return _choose_for_bare_resume(request, candidates=[], task_runs=task_runs)
 
 
 def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
@@ -439,7 +439,7 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
         message = f"starting over; --resume={run.job} would continue that {run.state} run"
         return RunChoice(None, message) if can_continue else _NEW
 
-    # The same command has run twice at once. Nothing says which of the two runs this launch should continue.
+    # Another run had the very same command. Nothing says which of the two this launch should continue.
     if match.has_twin:
         return _explain_twin(request, run)
 
@@ -449,19 +449,23 @@ def _choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> 
     return replace(_resume_unfinished(run, " (--fresh starts over)"), unasked=True)
 
 
-def _unedited_first(same: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun, Match]]:
+def _unedited_first(matches: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun, Match]]:
     """Move the newest run whose files are unedited to the front, unless it has succeeded.
 
-    A sweep may rewrite one settings file for each member. Then the run that has read today's content is meant.
+    A sweep may give one command several times, and rewrite its settings file in between. If the file now says lr=0.1,
+    the user means the run that has read lr=0.1, even if a newer one has read lr=0.2.
     """
-    # No older run could be continued, so no files need to be compared.
-    if all(run.state == JobState.SUCCEEDED for run, _ in same[1:]):
-        return list(same)
-    position = next((position for position, (run, _) in enumerate(same) if not run.edited), 0)
-    unedited_run, _ = same[position]
-    if unedited_run.state == JobState.SUCCEEDED:
-        return list(same)
-    return [same[position], *same[:position], *same[position + 1 :]]
+    ordered = list(matches)
+    # If all but the newest run have succeeded, none can move, so no files need to be compared.
+    if all(run.state == JobState.SUCCEEDED for run, _ in matches[1:]):
+        return ordered
+
+    for position, (run, _) in enumerate(matches):
+        if not run.edited:
+            if run.state != JobState.SUCCEEDED:
+                ordered.insert(0, ordered.pop(position))
+            break
+    return ordered
 
 
 def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:

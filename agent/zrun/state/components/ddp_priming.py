@@ -98,19 +98,20 @@ def _sparse(ddp: DistributedDataParallel) -> set[int]:
 @contextlib.contextmanager
 def _suspend_hooks(params: Iterable[nn.Parameter]) -> Iterator[None]:
     """Temporarily remove the gradients and user hooks from the parameters."""
-    originals: list[tuple[nn.Parameter, torch.Tensor | None, list[tuple[Any, dict[Any, Any]]]]] = []
+    gradients: list[tuple[nn.Parameter, torch.Tensor | None]] = []
+    tables_and_copies: list[tuple[Any, dict[Any, Any]]] = []
     for parameter in params:
-        hook_tables = [getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks")]
-        originals.append((parameter, parameter.grad, [(hooks, dict(hooks)) for hooks in hook_tables if hooks]))
+        gradients.append((parameter, parameter.grad))
         parameter.grad = None
-        for hooks in hook_tables:
-            if hooks:
-                hooks.clear()
+        for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+            if table := getattr(parameter, name, None):
+                tables_and_copies.append((table, dict(table)))
+                table.clear()
 
     try:
         yield
     finally:
-        for parameter, gradient, hooked in originals:
+        for parameter, gradient in gradients:
             parameter.grad = gradient
-            for hooks, content in hooked:
-                hooks.update(content)
+        for table, hooks in tables_and_copies:
+            table.update(hooks)

@@ -16,7 +16,7 @@ from zrun.state.data.seeding import sample_seed, seed_sample
 from zrun.state.data.sharded import ShardedDataset
 
 Key = tuple[int, int, int]
-"""(epoch, index, draw). `draw` determines the sample's seed, and equals the index unless indices can repeat."""
+"""A sample's (epoch, index, seed number). The last determines its seed, and is the index unless indices can repeat."""
 _PROBE_SEED: Final = 0x7A72756E
 """An arbitrary seed, from which a batch is read to find out whether it draws random numbers."""
 
@@ -34,7 +34,7 @@ class SeededDataset:
         self._collate = collate
         self._needs_seeding = False
         self._seeders: list[Seeder] | None = None
-        """For generators in the dataset and collate_fn. They are found after the first read, which may create them."""
+        """They seed the generators that the dataset and collate_fn hold. The first read may still create those."""
 
     def __len__(self) -> int:
         return len(self._dataset)
@@ -51,31 +51,36 @@ class SeededDataset:
     def _collated(self, micro_batches: list[list[Key]]) -> list[Any]:
         if not self._needs_seeding:
             undisturbed_draws = _reset_generators()
-            unseeded_batches = [self._collate(self._read(keys, quiet=True)) for keys in micro_batches]
+            unseeded_batches = [self._collate(self._read(keys, seeded=False)) for keys in micro_batches]
             if self._seeders is None:
                 self._seeders = find_seeders(self._dataset, self._collate)
+            # If the global generators give the numbers that follow a reset, the read has not used them.
             if not self._seeders and _draw() == undisturbed_draws:
                 return unseeded_batches
             self._needs_seeding = True
         # A random collate_fn (masking, mixing) continues from the state after the last sample.
         return [self._collate(self._read(keys)) for keys in micro_batches]
 
-    def _read(self, keys: list[Key], *, quiet: bool = False) -> list[Any]:
-        """Read the samples, and seed the generators before each unless `quiet` is set."""
-        # `runs` reads consecutive samples of a shard in one call. Both iterators are lazy, so seeding comes first.
-        runs = self._dataset.runs if isinstance(self._dataset, ShardedDataset) else None
+    def _read(self, keys: list[Key], *, seeded: bool = True) -> list[Any]:
+        """Read the samples, and seed the generators before each if `seeded` is set."""
         indices = [index for _, index, _ in keys]
-        samples: Iterator[Any] = map(self._dataset.__getitem__, indices) if runs is None else runs(indices)
+        samples: Iterator[Any]
+        if isinstance(self._dataset, ShardedDataset):
+            samples = self._dataset.runs(indices)  # reads consecutive samples of a shard in one call
+        else:
+            samples = map(self._dataset.__getitem__, indices)
+
+        # Both iterators are lazy, so a sample is read only at its `next`, after the seeding.
         batch: list[Any] = []
-        for epoch, _, draw in keys:
-            if not quiet:
-                seed_sample(sample_seed(self._seed, epoch, draw), self._seeders or ())
+        for epoch, _, seed_number in keys:
+            if seeded:
+                seed_sample(sample_seed(self._seed, epoch, seed_number), self._seeders or ())
             batch.append(next(samples))
         return batch
 
 
 def _draw() -> tuple[Any, ...]:
-    """One number from each generator."""
+    """Return one number from each global generator: those of Python, torch and NumPy."""
     numpy = sys.modules.get("numpy")
     drawn = torch.empty((), dtype=torch.int64, device="cpu").random_().item()
     return random.getrandbits(64), drawn, numpy.random.random_sample() if numpy is not None else None

@@ -28,8 +28,9 @@ class ReadTimer:
         self._keeper = keeper
         self._part: Part | None = None
         """The part of the time account to which the read in progress is charged."""
-        self._mark = 0.0
-        self._idle: IdleTimer | None = None
+        self._began_at = 0.0
+        """When that read began, by the keeper's clock `mark`, which leaves out time that is already charged."""
+        self._idle_timer: IdleTimer | None = None
         """None on a CPU. The device is looked for at the first timed read."""
         self._looked_for_device = False
         self._unsampled_s = 0.0
@@ -44,17 +45,17 @@ class ReadTimer:
 
         if not self._looked_for_device:
             self._looked_for_device = True
-            self._idle = find_idle_timer(self._keeper)
+            self._idle_timer = find_idle_timer(self._keeper)
             self._keeper.sees |= SEES_READS  # tells the account's readers that waits for data are measured
-            if self._idle is not None:
+            if self._idle_timer is not None:
                 # A GPU's idle time is known only later, so the keeper calls `settle` after each step to charge it.
                 # `hidden` keeps torch.compile from tracing that call.
-                self._keeper.settle = dynamo.hidden(self._guard.wrap(self._idle.settle))
+                self._keeper.settle = dynamo.hidden(self._guard.wrap(self._idle_timer.settle))
 
-        if self._idle is not None:
-            self._idle.begin(part)
+        if self._idle_timer is not None:
+            self._idle_timer.begin(part)
         self._part = part
-        self._mark = self._keeper.mark()
+        self._began_at = self._keeper.mark()
         return True
 
     def end(self, workers: int, *, persistent: bool) -> None:
@@ -62,11 +63,11 @@ class ReadTimer:
         part = self._part
         assert part is not None
         self._part = None
-        seconds = self._keeper.mark() - self._mark
-        if self._idle is None:
+        seconds = self._keeper.mark() - self._began_at
+        if self._idle_timer is None:
             self._keeper.add(part, seconds)
         else:
-            self._idle.end(part, seconds)
+            self._idle_timer.end(part, seconds)
 
         self._unsampled_s += seconds
         if self._unsampled_s >= _SAMPLE_EVERY_S:

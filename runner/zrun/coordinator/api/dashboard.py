@@ -29,10 +29,10 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
 
-    async def events(watched: set[str], allowed: Callable[[], bool], *, begun: bool) -> Events:
+    async def events(watched: set[str], allowed: Callable[[], bool], *, is_past_first_batch: bool) -> Events:
         """Yield the details of the `watched` jobs, and a summary of any other job that changes.
 
-        The feed's first batch lists every job, changed or not. Summaries are sent only after it, once `begun` is true.
+        The first batch from `changes` lists every job, changed or not, so summaries are sent only after it.
         `allowed` tells whether the client's credential is still valid.
         """
         sent_event_by_job: dict[str, int] = {}
@@ -47,9 +47,9 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                         sent_event_by_job[name] = last_event
                         yield event("story", history)
                     yield event("now", feed.live_json(record, version))
-                elif begun:
+                elif is_past_first_batch:
                     yield event("line", to_json(record.summary()))
-            begun = True
+            is_past_first_batch = True
 
     @router.get("/api/stream/page", response_class=EventStream)
     async def stream(
@@ -61,8 +61,10 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
         jobs get `line` (JobSummary) events when they change.
         """
-        begun = not cluster.jobs  # with no jobs there is no initial batch to skip
-        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED], begun=begun))
+        is_past_first_batch = not cluster.jobs  # with no jobs there is no initial batch to skip
+        return EventStream(
+            events(set(job or ()), request.scope[STILL_AUTHORIZED], is_past_first_batch=is_past_first_batch)
+        )
 
     requested_job = job_finder(cluster)
 

@@ -191,8 +191,9 @@ class NodeEntry:
         """Return the local ranks' pace in this attempt, or None if there are no rows."""
         cache = self._row_cache().paces
         if (job, attempt) not in cache:
-            rows = self.block(job, attempt)
-            cache[job, attempt] = pace([NodeRows(self.node, rows)]) if rows and not len(rows) % ROW.size else None
+            block = self.block(job, attempt)
+            has_whole_rows = block and len(block) % ROW.size == 0
+            cache[job, attempt] = pace([NodeRows(self.node, block)]) if has_whole_rows else None
         return cache[job, attempt]
 
     def last_rows(self, job: str, attempt: int) -> list[RankRow]:

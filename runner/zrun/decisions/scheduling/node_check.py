@@ -203,14 +203,16 @@ class PairTest:
         """Set the result once no further answer can change it. A node that has not answered gets an assumed outcome."""
         awaited = [node for node in self.nodes if node not in self.outcomes]
         failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
-        has_not_started = failure is not None and failure.stage == "startup"
 
-        if failure is not None and self.reducing.keys() >= set(awaited):
+        if failure is not None and all(node in self.reducing for node in awaited):
+            # A node that waits in the all-reduce for a failed partner can only fail too.
             assumed_outcome = CheckOutcome("all-reduce", failure.error)
-        elif awaited and not has_not_started and now < self.deadline and all(map(is_present, awaited)):
-            return
+        elif failure is not None and failure.stage == "startup":
+            assumed_outcome = _NO_ANSWER  # one node could not start the test, so the other is not waited for
+        elif awaited and now < self.deadline and all(map(is_present, awaited)):
+            return  # the missing answers may still come
         else:
-            assumed_outcome = _NO_ANSWER
+            assumed_outcome = _NO_ANSWER  # for any node that has disconnected or missed the deadline
 
         first, second = (self.outcomes.get(node, assumed_outcome) for node in self.nodes)
         self.result = PairResult(self.nodes, (first, second))
@@ -261,12 +263,11 @@ class Check:
         if self._round < ROUNDS:
             self._begin_round(second_round(self._nodes, results), now)
             return self.poll(now, is_present)
+
         verdict_of_finished = evaluate(self._nodes, results)
-        return (
-            self._set_aside(verdict_of_finished, results, running, limit_s)
-            if running and limit_s
-            else verdict_of_finished
-        )
+        if running and limit_s:
+            return self._set_aside(verdict_of_finished, results, overdue=running, limit_s=limit_s)
+        return verdict_of_finished
 
     def _are_nodes_cleared(self, results: Sequence[PairResult]) -> bool:
         """Return whether every node has passed with some partner, and no bandwidth remains to be compared."""
@@ -281,7 +282,8 @@ class Check:
         """Return the time after which an all-reduce is overdue; None until half of a round's pairs have passed."""
         passed = (test for test in self.tests if test.result is not None and test.result.passed)
         durations_s = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
-        if self._can_replace is None or not durations_s or 2 * len(durations_s) < len(self._nodes) // 2:
+        pairs_per_round = len(self._nodes) // 2
+        if self._can_replace is None or not durations_s or len(durations_s) < pairs_per_round / 2:
             return None
         return max(OVERDUE_S, OVERDUE_FACTOR * max(durations_s))
 

@@ -30,7 +30,7 @@ LOCK_STAYS_S: Final = 150.0
 
 
 class StartedSupervisor(Protocol):
-    """A process, or the thread that supervises a guest."""
+    """A supervisor's process, or the thread that takes its place. It has this part of Popen's interface."""
 
     @property
     def pid(self) -> int: ...
@@ -50,18 +50,18 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
     atomic_files.write_json(folder.resume_request, options)
 
 
-def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> StartedSupervisor:
+def start_supervisor(folder: RunFolder, parent_run: RunFolder | None = None) -> StartedSupervisor:
     """Start the supervisor, normally as a process in a new session, unaffected by Ctrl-C or a closed terminal.
 
-    If this command is one task of a multi-node srun, the supervisor gets SIGTERM when the task dies, and preempts the
-    job. Otherwise Slurm might not find the supervisor, or would kill it.
-
-    `host` is the job that runs the command above this launch. If possible, the launch becomes its *guest*: it uses the
-    host's coordinator and agent, and its supervisor is only a thread of this process.
+    `parent_run` is set if this launch comes from a command that zrun already runs as a job. If possible, the launch
+    becomes that job's *guest*: it uses the job's coordinator and agent, and its supervisor is a thread of this process.
     """
-    run_backend = backend.read(folder)
-    # The backend says how the agents are started. It has a fixed port only if other nodes join by themselves.
+    run_backend = backend.read(folder)  # says how the agents are started
+    # A fixed port means that other nodes join by themselves. In a Slurm step, this is then one task of a multi-node
+    # srun. Slurm might not find a supervisor that outlives the task, or would kill it. So the supervisor gets SIGTERM
+    # when the task dies, and preempts the job.
     ends_with_task = run_backend.port and slurm_job.step()
+
     old_address = read_address(folder)
     port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
     folder.coordinator.unlink(missing_ok=True)  # or the old address would pass for that of the new coordinator
@@ -69,8 +69,9 @@ def start_supervisor(folder: RunFolder, host: RunFolder | None = None) -> Starte
     # A guest must have the default backend, which is one local agent. It must also have no *offer*: extra descriptors
     # of the command, as in `3<data`. Only a supervisor process can pass those on to the rank.
     offer = Offer.from_env()
-    may_be_guest = run_backend == backend.Backend(run_backend.host) and offer is None
-    if host is not None and may_be_guest and (guest := GuestSupervisor.start(folder, host, port)):
+    has_default_backend = run_backend == backend.Backend(host=run_backend.host)  # on whichever address
+    may_be_guest = has_default_backend and offer is None
+    if parent_run is not None and may_be_guest and (guest := GuestSupervisor.start(folder, parent_run, port)):
         return guest
 
     with open_log(folder.supervisor_log) as log:

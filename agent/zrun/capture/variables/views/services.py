@@ -13,22 +13,20 @@ from typing import Final
 from zrun.capture.variables.atoms import name_of
 
 SERVICES: Final = (
-    *("logging", "loguru", "warnings", "typing", "types", "argparse", "dataclasses", "re", "os", "_csv", "_abc"),
-    *("_thread", "weakref", "_weakrefset", "multiprocessing.synchronize", "multiprocessing.context", "filelock"),
-    *(
-        "multiprocessing.heap",
-        "_multiprocessing",
-        "psutil",
-        "rich",
-        "wandb",
-        "mlflow",
-        "tensorboard",
-        "tensorboardX",
-        "comet_ml",
-    ),
-    *("clearml", "neptune", "aim", "swanlab", "trackio", "matplotlib", "tokenizers", "sentencepiece", "tiktoken"),
-    *("torch.utils.tensorboard", "torch.utils.hooks", "torch.profiler", "torch.cuda.streams", "torch.cuda.graphs"),
+    # Python's own machinery
+    *("typing", "types", "argparse", "dataclasses", "re", "os", "_csv", "_abc", "weakref", "_weakrefset"),
+    # Locks and processes
+    *("_thread", "filelock", "psutil", "_multiprocessing"),
+    *("multiprocessing.synchronize", "multiprocessing.context", "multiprocessing.heap"),
+    # Logs, plots and experiment trackers
+    *("logging", "loguru", "warnings", "rich", "matplotlib", "tensorboard", "tensorboardX", "torch.utils.tensorboard"),
+    *("wandb", "mlflow", "comet_ml", "clearml", "neptune", "aim", "swanlab", "trackio"),
+    # Tokenizers
+    *("tokenizers", "sentencepiece", "tiktoken"),
+    # torch's runtime and compilers
+    *("torch.utils.hooks", "torch.profiler", "torch.cuda.streams", "torch.cuda.graphs"),
     *("torch._dynamo", "torch._inductor", "torch._ops", "torch._library", "torch.library", "triton"),
+    # Distributed training
     *("torch.distributed.distributed_c10d", "torch.distributed.device_mesh", "torch.distributed.fsdp._fully_shard"),
     *("torch.distributed.tensor", "torch.distributed._composable", "torch._C._distributed_c10d", "zrun"),
 )
