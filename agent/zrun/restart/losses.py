@@ -106,7 +106,7 @@ class LossMonitor:
         return "every rank" if len(bad) == self._consensus.world_size else f"rank {', '.join(map(str, bad))}"
 
     def _before_update(self, optimizer: Any) -> None:
-        if optimizer is None:
+        if optimizer is None:  # a framework only announces the beginning of a step
             return
         if optimizer not in self._began_healthy:
             self._began_healthy[optimizer] = not _has_nan(live_objects.optimized([optimizer]).values())

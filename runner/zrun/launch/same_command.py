@@ -1,20 +1,14 @@
 """Finds the run that a repeated command continues, and records the command for the next time.
 
-`Command.choose` presents the earlier runs to `choose_run` (choice.py), each as a CommandRun that compares itself with
-the command. The caller holds the launch lock meanwhile.
+Say that `zrun train.py` was preempted, and is run again. The launch then uses a Command in three steps:
 
-If no run is chosen, the command may still *adopt* one: an unfinished run whose directory is gone, but whose checkpoints
-are in `checkpoint.dir`.
+1. `choose` picks the run to continue, while the caller holds the launch lock. The rules are in choice.py, which gets
+   each earlier run as a CommandRun that compares itself with the command.
+2. `record` stores the command's identity, once the run's directory exists.
+3. If the job fails, `was_refused` says whether the choice was wrong, so that a new run must start instead.
 
-Only the script knows the arguments that it gives to Trainer or Lightning. So a run that continues *unasked*, without
-`--resume`, is marked. A rank that finds other arguments then *refuses* it, by failing the run before it restores
-anything. The command is then repeated, and starts a new run.
-
-Two commands are the same if their *identities* are: their settings, words and variables, apart from ports, temporary
-names and the like (identity/). A run stores the identity `hidden`, as digests. If the same command runs twice at once,
-its runs are marked as *twins*, because a repetition cannot say which of them it means.
-
-The caller uses `choose`, then `record` once the run's directory exists, and `was_refused` if the job has failed.
+A command's *identity* is its settings, words and environment variables, apart from ports, temporary names and the like
+(identity/). Two commands are the same if their identities are.
 """
 
 import fcntl
@@ -64,7 +58,7 @@ _POLL_S: Final = 0.25
 class Command:
     """A command about to be launched.
 
-    For a launch below a command, LaunchCommand overrides `_describe`, `_request`, `_runs`, `_twins` and `_compare_old`.
+    The subclass LaunchCommand handles a launch inside a command, such as a torchrun line in `zrun bash all.sh`.
 
     Attributes:
         named: `--name` was given, which identifies the run whatever the arguments.
@@ -105,6 +99,7 @@ class Command:
         choice = choose_run(self._request(), earlier)
         if choice.folder is not None or self.fresh or self.spec.observe:
             return choice
+        # No earlier run was chosen, but `checkpoint.dir` may hold the checkpoints of one whose directory is gone.
         return self._adopt() or choice
 
     def _request(self) -> LaunchRequest:
@@ -120,14 +115,20 @@ class Command:
         )
 
     def was_refused(self) -> bool:
-        """Whether a rank has refused this command's newest run, because the script began another training."""
+        """Whether a rank has refused to continue this command's newest run.
+
+        The same command may give other arguments to Trainer or Lightning, which only a rank can see. Unless the user
+        has asked to resume, that rank fails the run before it restores anything.
+        """
         return any(run.refusal for run in self.own_runs()[:1])
 
     def record(self, folder: RunFolder, *, unasked: bool = False) -> None:
         """Record this command for the run that it launches, and in its checkpoint directory."""
+        # This empty file tells the ranks that the user has not asked to resume, so that they may refuse the run.
         if unasked:
             write_text(folder.unasked, "")
 
+        # Runs of one command that are live at once are twins. A later repetition cannot say which of them it means.
         twins = [twin for twin in self._twins() if twin != folder]
         mark_twins(twins)
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
@@ -158,7 +159,7 @@ class Command:
         """Return how this command differs from the recorded one, or None if they have too little in common."""
         if record.identity is None:
             return self._compare_old(record)
-        # The record's digests are salted with its run's id, so ours must be too.
+        # The record holds only digests, salted with its run's id. `hidden` turns our identity into the same form.
         return self.invocation.identity.hidden(record.folder.job).compare(record.identity)
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
@@ -185,7 +186,9 @@ class Command:
         return directory if isinstance(directory, Path) and directory.is_absolute() else None
 
     def _adopt(self, job: str = "") -> RunChoice | None:
-        """Make a new directory for the run that `checkpoint.dir` belongs to, as in a replacement pod.
+        """Continue a run whose directory is gone, as in a replacement pod, from its checkpoints in `checkpoint.dir`.
+
+        `job` is the id from `--resume=JOB`, if any. Returns the run with a new directory, or None if there is none.
 
         The run keeps its id, and its attempts go on counting, so its checkpoints and their fencing stay valid.
         """
@@ -276,7 +279,7 @@ class CommandRun(StoredRun):
 
     @property
     def relation(self) -> Relation:
-        """With `--name`, the user has said that all runs of that name are one training."""
+        """Whether the run's settings have changed. With `--name`, runs of that name are never another training."""
         return Relation.CHANGED if self.differences else Relation.SAME
 
     @cached_property
@@ -299,7 +302,7 @@ class CommandRun(StoredRun):
 
     @property
     def refusal(self) -> str:
-        """Why a rank has refused to continue the run unasked, or "". The rank writes that into the run's mark."""
+        """Why a rank has refused to continue the run, or "". The rank writes that into the file `unasked`."""
         with suppress(OSError):
             return read_plain(self.folder.unasked) if self.state == JobState.FAILED else ""
         return ""

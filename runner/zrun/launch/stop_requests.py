@@ -45,7 +45,8 @@ def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_s
     exiting = f"exiting with code {int(Exit.PREEMPTED)}"
     if times is None:
         sending = f"sending SIG{body.get('signal', 'TERM')} to the script"
-        if action == "preempt" and has_script_saved and "signal" not in body:  # only SIGTERM waits
+        # A request that names no signal sends SIGTERM, which alone may be held back for the script's next save.
+        if action == "preempt" and has_script_saved and "signal" not in body:
             sending = f"waiting for a save if one is due soon, {sending}"
         return f"preempting: {sending}, then {exiting}" if action == "preempt" else f"stopping: {sending}"
 

@@ -87,7 +87,7 @@ def _collect(value: Any, route: list[int], wanted: dict[int, int], matches: list
 def _parts_of(value: Any) -> Sequence[Any]:
     """Return the objects directly inside a value.
 
-    The value has a digest, so it has no cycle. See bulk.py for the types that it may hold.
+    Callers need no check for cycles: bulk.py has computed a digest of the data, which is possible only without them.
     """
     kind = type(value)
     if kind in {list, tuple}:

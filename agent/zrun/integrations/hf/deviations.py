@@ -53,7 +53,7 @@ class DeviationCheck:
 
         if restores_state:
             reject_earlier_states(obstacle)  # or the next attempt would fail in the same way
-            with self._managed.restoring():
+            with self._managed.restoring():  # reports the error as a failed restore, which allows a restart
                 raise CheckpointError(obstacle)
         self._managed.step_aside(obstacle)
         return False

@@ -38,7 +38,9 @@ class Trace:
     """One rank's trace of one attempt. The constructor raises OSError.
 
     The rates and a Session's metrics are collected until their step is complete. Losses have lines of their own,
-    because they may arrive later. Before the update that follows the drill's last step, the rank waits to be stopped.
+    because they may arrive later.
+
+    A drill is limited to `drill.steps` steps, unless that is 0. Before a further update, the rank waits to be stopped.
     """
 
     def __init__(self, drill: Drill, rank: RankContext) -> None:
@@ -52,7 +54,7 @@ class Trace:
         self._updated: dict[str, Any] = {}
         """The optimizers that have stepped within the current step, by the name of their state in the trace."""
         self._completing_updates = 0
-        """How many of those updates are of a kind at which zrun may count the step as complete."""
+        """How many of those optimizers can complete a step. In a GAN, zrun counts steps by only one of the two."""
 
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
@@ -69,7 +71,7 @@ class Trace:
         self._writer.write({"pid": os.getpid(), "world_size": rank.world_size})
 
     def record_update(self, optimizer: Any) -> None:
-        """Call before each update."""
+        """Record the state and the learning rates before an `optimizer.step()`, unless that call does not train."""
         if self._drill.steps and self._completed_step >= self._last_step > 0:
             self._wait_for_stop()
         if not optimizer_steps_of(self._rank).is_real_update:
@@ -87,8 +89,9 @@ class Trace:
         if is_capturing() or only_creates_state or any(optimizer is earlier for earlier in self._updated.values()):
             return
 
-        # The names must be the same in every attempt. In a GAN that updates D and then G, zrun counts the step at D's
-        # update, so an attempt's first step is [D], and later ones are [G, D]. The two kinds are thus numbered apart.
+        # An optimizer's name must be the same in every attempt, so it cannot be its position in the step. Take a GAN
+        # that updates D and then G, where D's update completes the step. An attempt's first step is then [D], and
+        # later ones are [G, D]. So optimizers like G are numbered separately from those like D.
         name = f"state of {type(optimizer).__name__}"
         state: dict[str, str] = {}
         if not optimizer_steps_of(self._rank).may_complete_step(optimizer):
@@ -136,6 +139,7 @@ class Trace:
             {
                 Part.SAMPLES: {} if batch is None else {"": batch},
                 # Count back from the step's last update, because an attempt's first step may lack the earlier ones.
+                # The keys are "" for the last update, "of update -1" for the one before, and so on.
                 Part.RATES: {
                     f"of update -{position}" if position else "": rates
                     for position, rates in enumerate(reversed(self._rates))

@@ -92,6 +92,7 @@ class Handover:
     @cached_property
     def newest(self) -> Checkpoint | None:
         """The newest complete checkpoint of the earlier attempts."""
+        # `insist` retries after an error of the storage.
         return reads.insist("the script's checkpoint", lambda: latest.newest_complete(self._saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
@@ -102,6 +103,9 @@ class Handover:
         node_count = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
         if node_count == 1:
             return True
+
+        # If all ranks have written to this ledger, its file system is shared. The path is then shared too if it is on
+        # that one, or on another network file system. It may not exist, so its nearest existing parent is examined.
         folder = next(parent for parent in (path or self.backup_dir).parents if parent.exists())
         is_on_ledgers_disk = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
         return history.sees_all_ranks(entries or self._entries, attempt) and (is_on_ledgers_disk or is_network(folder))
@@ -133,6 +137,7 @@ class Handover:
         if not defect or not self.is_shared(save.id.attempt, min(save.created, default=None)):
             return
 
+        # If the save has a complete checkpoint, and only further files were cut off, that checkpoint stays.
         cut_off_part = cut_off_saves.without_whole_checkpoint(save, self._saves)
         if moved := cut_off_saves.set_aside(cut_off_part, self.backup_dir):
             self._rank.warn(
@@ -146,6 +151,8 @@ class Handover:
             return f"through the {self.option.name} that it is given"
         if settings.resume == "never":
             return None
+
+        # `restart.args` needs a checkpoint only if it has a placeholder such as {checkpoint}. An option always does.
         arguments = settings.restart_args
         needs_checkpoint = any(map(latest.PLACEHOLDER.search, arguments)) if arguments else self.option is not None
         # If the script runs several trainings at once, zrun cannot tell whose checkpoint to pass.
@@ -158,6 +165,7 @@ class Handover:
     # The script's resume option
 
     def checkpoint_for_option(self) -> Checkpoint | None:
+        """Return the checkpoint to pass through the script's resume option, or None to leave that option alone."""
         return None if self._is_left_to_others() or self.is_withheld or self._is_export_refused() else self.newest
 
     def _is_export_refused(self) -> bool:
@@ -183,7 +191,10 @@ class Handover:
         self._filled = arguments
 
     def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
-        """The script has ended before its first step. Return the error to report if the option may be the cause."""
+        """The script has ended before its first step. Return the error to report if the option may be the cause.
+
+        `has_read` says whether the script has read the checkpoint.
+        """
         if not self._filled or self._was_stopped(error) or isinstance(error, ResumeRiskError):
             return None
 
@@ -200,6 +211,7 @@ class Handover:
         return self._refuse(ZrunError, outcome, has_read=has_read)
 
     def _was_stopped(self, error: BaseException | None) -> bool:
+        """Whether the script has ended because of Ctrl-C, or has exited after it was asked to stop."""
         if isinstance(error, KeyboardInterrupt):
             return True
         heartbeat = self._rank.heartbeat
@@ -283,6 +295,7 @@ class Handover:
             )
 
         is_export = self.newest is not None and self.newest.is_export
+        # Asking for arguments is of no use if the script has refused the export, or shows no option that might load it.
         if self._is_export_refused() or (is_export and not self.suggestion):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "

@@ -23,7 +23,10 @@ HINT: Final = (
 
 
 class Unsavable:
-    """The `finder` knows whose attribute each is, and which names the script's load hooks may set.
+    """Reports unsavable attributes, or sets `reason_to_give_up` for the saver to act on.
+
+    An attribute's *owner* is the object that has it, such as a callback. The `finder` knows the owners' classes, and
+    which names the script's load hooks, such as `on_load_checkpoint`, may set.
 
     With `restores_state_dicts`, the framework's checkpoint also restores the state_dict() of callbacks and the like.
     """
@@ -36,7 +39,10 @@ class Unsavable:
         self._restores_state_dicts = restores_state_dicts
 
     def report(self, entry: Found, reason: str, *, framework_restores: bool = False) -> None:
-        """Report an attribute that cannot be saved, or give up saving if the framework's checkpoint restores it."""
+        """Report an attribute that cannot be saved, or give up saving if the framework's checkpoint restores it.
+
+        The `entry` has a `path` such as `callback.meter.lock`, and the `key` `lock`. `reason` begins with that name.
+        """
         owner = owner_of(entry)
         label = type(owner).__name__
         if entry.key == SELF:  # it stands for the object's own state_dict()
@@ -48,6 +54,7 @@ class Unsavable:
         if framework_restores:
             self.reason_to_give_up = f"{label}.{reason}, and the framework's checkpoint restores it"
         elif self.reports_risks and entry.key not in self._finder.names(owner).framework:
+            # Only the script's attributes are reported, not those that the framework's own methods alone mention.
             name = "state_dict()" if entry.key == SELF else entry.key
             message = f"{label}.{name} changed during training but is not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, f"{label}.{reason}. {HINT}").report(current_rank())
@@ -57,15 +64,17 @@ class Unsavable:
     ) -> None:
         """Report the objects that the survey has not reached, and the late ones that a restart could not build.
 
-        An object `is_late` if training has created it. A restart then needs the `records` of all its attributes.
+        The `survey` is one walk over the script's objects, and `records` has the saved attributes by path. An object
+        `is_late` if training has created it. A restart must then build it, which needs records of all its attributes.
         """
         if not survey.is_complete and self.reports_risks:
-            last_path = next(reversed(survey.cut))
+            last_path = next(reversed(survey.cut))  # the last place at which the walk has hit a limit
             message = f"the script holds too many objects, so the attributes in {last_path} are not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, HINT).report(current_rank())
 
         for path, entry in survey.owners.items():
             owner = entry.value
+            # Top-level objects, which have no holder, and modules are never built from their attributes.
             if entry.holder is None or isinstance(owner, nn.Module) or not is_late(path, owner):
                 continue
             paths = (f"{path}.{name}" for name in attributes_of(owner))
@@ -75,6 +84,7 @@ class Unsavable:
                 if member_path not in records and not self._finder.is_exempt(member_path, owner)
             ]
             if lacking or not can_be_built(type(owner)):
+                # The object may be an item, as in `self.meters[0]`. Report the nearest attribute, here `meters`.
                 attribute = next(holder for holder in (entry, *entry.holders()) if holder.is_attribute)
                 reason = f"{attribute.key} has a {type(owner).__name__} that is created after the first step"
                 self.report(attribute, f"{reason} and cannot be built from its attributes")

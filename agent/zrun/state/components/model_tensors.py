@@ -1,8 +1,7 @@
 """Lists and loads the tensors of one model, under names such as `model/fc.weight`, where `model` is the `component`.
 
-A ModuleIndex lists the model's parameters, buffers and wrappers. A *shard* is this rank's part of a tensor. An *engine*
-is a wrapper such as DeepSpeed, which its *adapter* describes. *Custom* state is what a module adds by overriding or
-hooking state_dict().
+A ModuleIndex lists the model's parameters, buffers and submodules. A *shard* is this rank's part of a tensor.
+*Custom* state is what a module adds by overriding or hooking state_dict().
 """
 
 from collections.abc import Container
@@ -27,11 +26,12 @@ from zrun.watch.objects.shards import Replication, Shard, inner_tensors, make_sh
 
 
 def model_shards(component: str, model: ModuleIndex, without: Container[str] = ()) -> list[Shard]:
+    """Return this rank's shards of all parameters and buffers, except those named in `without`."""
     shards: list[Shard] = []
     for name, tensor in (model.parameters | model.buffers).items():
         if name in without:
             continue
-        # An engine keeps such a parameter in flat tensors. Each place is a flat tensor and the parameter's range in it.
+        # An engine such as DeepSpeed keeps parameters in flat tensors. A place is such a tensor and a range in it.
         if (places := model.segments.get(id(tensor))) is not None:
             shards += [shard for place in places for shard in shards_of(f"{component}/{name}", *place)]
             continue
@@ -43,16 +43,19 @@ def model_shards(component: str, model: ModuleIndex, without: Container[str] = (
             copies = Replication.FIRST
         else:
             copies = Replication.OWN
+        # This is usually the tensor itself, but a quantized weight keeps its data in several inner tensors.
         for key, inner in inner_tensors(f"{component}/{name}", tensor).items():
             shards.append(make_shard(key, inner, copies))
     return shards
 
 
 def load_tensors(component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
+    """Load the model's tensors in place, except the shards named in `skip`, and then its modules' extra state."""
     for shard in model_shards(component, model):
         if shard.name not in skip:
             source.start_fill(shard)
     source.finish()
+
     for name, module in model.extra.items():
         key = f"{component}/{name}._extra_state"
         if key in source.values:
@@ -63,7 +66,8 @@ def save_custom(
     component: str, model: ModuleIndex, custom: list[CustomState], shards: list[Shard], values: dict[str, Any]
 ) -> list[str]:
     """Add the `custom` state to `shards` and `values`, and return the reasons why parts of it are missing."""
-    saved_by_name = by_location(tensors_of(component, model))  # of these, only references are stored
+    # Custom state may contain a parameter or buffer again. This index finds those, so that only their names are stored.
+    saved_by_name = by_location(tensors_of(component, model))
     return [reason for state in custom for reason in state.save(saved_by_name, shards, values)]
 
 

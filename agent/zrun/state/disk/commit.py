@@ -58,6 +58,7 @@ def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Ca
     make_shared_folder(directory / CONTROL)
     unfinished = directory / folder_for(directory, step, attempt).name
     if commits_by_manifest(directory):
+        # The save is written in place, so `object_commit` chooses its folder instead.
         unfinished = directory / object_commit.begin(directory, step, attempt, warn).name
     elif unfinished.exists():
         warn(

@@ -5,16 +5,14 @@ can get it back:
 
     in the files    It equals a tensor in the files that `from_pretrained` has loaded. FileComparison finds that out.
     in the store    Otherwise FrozenStorage writes it once to `.zrun/frozen`, during the first steps.
-    on its way      The job stops before those two have finished. The small checkpoint goes first, because waiting could
-                    lose both. The exit then waits for the rest, until half of the stop's time is gone.
+    on its way      The job stops before the comparison or the store is complete. The small checkpoint is written
+                    first, to be safe. The exit then waits for the store, until half of the stop's time is gone.
 
 Everything else is saved as usual. The checkpoint has the content id of each omitted shard. A load keeps the value that
 the script has built if that has the same id, takes it from the store or the files if not, and otherwise is refused.
 
-A snapshot omits less, so that a restart depends on nothing that may pass: only what was read back whole from files that
-the script has not written itself.
-
-Of the ranks that hold a shard, one is its *owner*. It does the above, and tells the others what must not be omitted.
+Of the ranks that hold a shard, one is its *owner*. It compares and stores the shard, and tells the others if it must
+not be omitted.
 
 `requires_grad=False` alone does not show that a restarted script builds the same tensor: it may be unseeded, or change
 through `.data`. Always storing the base model would be simpler, but puts 14 GB for a 7B model into a home directory.
@@ -49,7 +47,7 @@ _CLOSING_S: Final = 10.0
 
 
 class SavePlan(NamedTuple):
-    """Whether a save may omit frozen tensors. For `stop_by`, see `FrozenTensors.omitted`."""
+    """Whether a save may omit frozen tensors. In a stop, the exit waits for the store until the Unix time `stop_by`."""
 
     omit_frozen: bool
     stop_by: float | None = None
@@ -113,9 +111,10 @@ class FrozenTensors:
 
         Args:
             restored: zrun has loaded a state since the constructor.
-            from_scratch: Nothing was loaded before the constructor that a restarted script would not load.
+            from_scratch: The tensors that the constructor saw came only from code that a restarted script runs again.
 
         """
+        # Without a restore, the constructor's checksums are still valid.
         shards, initial_shards = self._identify(None if restored else self._built_shards)
         try:
             # The ranks find their equal shards. `writes` has the indices of those that this rank would write, and so
@@ -133,6 +132,7 @@ class FrozenTensors:
             self._may_be_rebuilt = untouched_by_restore
 
         self._storage.open(self._consensus.rank)
+        # Both sizes are sums over all ranks. If the store has no room, what it lacks must go into each checkpoint.
         owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in owned.values())))
         unstored_bytes = sum(self._consensus.numbers(self._storage.unstored_bytes()))
         self.bytes = owned_bytes if self._storage.check_room(unstored_bytes) else owned_bytes - unstored_bytes
@@ -149,7 +149,11 @@ class FrozenTensors:
         if writer is not None:
             writer.forget_deleted()
         self._comparison.thread.wait(_COMPARING_S)
-        uncompared = set(self._comparison.uncompared)  # first, because its thread moves keys from here to `unstored`
+
+        # `uncompared` shards begin like a tensor in the files, but the rest is still unchecked. `unstored` ones are in
+        # neither the files nor the store. The comparison's thread may move a key from the first set to the second, so
+        # reading them in this order misses none.
+        uncompared = set(self._comparison.uncompared)
         unstored = self._storage.unstored()
 
         on_their_way = set() if stop_by is None else self._on_their_way(uncompared, unstored)
@@ -172,6 +176,7 @@ class FrozenTensors:
         writer = self._storage.writer
         if writer is None or writer.failed:
             return probably_in_files
+        # The store may still get these before the exit. If it does not, the restarted script may build the same values.
         return probably_in_files | (unstored & self._may_be_rebuilt)
 
     def _add_keys_of_other_owners(self, must_save: set[str]) -> set[str]:
@@ -180,11 +185,16 @@ class FrozenTensors:
         return must_save | {key for keys, _rank in lists_of_ranks for key in keys}
 
     def is_settled(self) -> bool:
-        """Return whether the ranks know what a snapshot may omit. Collective until they do."""
+        """Work out what a snapshot may omit, and return False if a rank is still comparing. Collective until then.
+
+        A snapshot omits less than a checkpoint: only shards that were read back whole from the model's files. It omits
+        nothing if the script may have written those files itself, because a restart could write other weights there.
+        """
         if self._omittable_in_memory is not None:
             return True
         if self._consensus.on_any_rank(self._comparison.thread.busy):
             return False
+
         self._omittable_in_memory = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
             must_save = self._add_keys_of_other_owners(self._comparison.shards.keys() - self._comparison.read_back)
@@ -197,6 +207,7 @@ class FrozenTensors:
             return {}
         chosen = {index: shard for index, shard in shards.items() if shard.key in self._omittable_in_memory}
         omitted = self._unchanged(chosen)
+        # A shard that has changed is saved from now on, without another checksum.
         self._omittable_in_memory -= {shard.key for index, shard in chosen.items() if index not in omitted}
         return omitted
 

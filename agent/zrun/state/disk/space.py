@@ -49,6 +49,7 @@ class Retention:
     def copies(self) -> int:
         """The peak number of checkpoints. The oldest is deleted only after a new one is committed."""
         periodic_checkpoints = self.total_steps // self.every if self.every and self.total_steps else 0
+        # The last ones, the one being written, and the periodic ones beyond that: 3 + 1 + 7 for 3 last and 10 periodic.
         return max(1, self.last) + 1 + max(0, periodic_checkpoints - max(1, self.last))
 
 

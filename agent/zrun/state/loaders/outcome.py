@@ -1,7 +1,7 @@
-"""What a seek can come to, and the decision that all ranks take from their outcomes.
+"""Rates how well a resumed data stream has reached its saved position, and decides whether that is good enough.
 
-In a *seek*, a resumed stream loads a *mark*, its own state_dict() from an earlier batch, and reads on to the saved
-position. The alternative is to read the whole epoch again up to there.
+To resume at batch 1,000, a stream can *seek*: it loads a *mark*, its own state_dict() from, say, batch 990, and reads
+only the ten batches after that. The slow alternative is to read the epoch again from its first batch.
 """
 
 from collections.abc import Sequence
@@ -30,15 +30,16 @@ class SeekOutcome(NamedTuple):
     """The result of one loader's seek."""
 
     quality: int
+    """A value of Quality."""
     reason: str = ""
     read_s: float = 0.0
     """How long it would take to read the epoch again instead."""
     is_followed: bool = True
-    """The cursor is in use, so that a resume without a seek reads every batch."""
+    """Whether zrun follows a stream on this rank. If not, the rank skips batches by index, without reading them."""
 
 
 def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
-    """Return the worst outcome, with the time of the slowest."""
+    """Return the worst outcome, with the time of the slowest. Among equally bad ones, prefer one with a reason."""
     worst = max(outcomes, key=lambda outcome: (outcome.quality, bool(outcome.reason)))
     return worst._replace(
         read_s=max(outcome.read_s for outcome in outcomes),
@@ -49,7 +50,8 @@ def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
 def keeps_seek(outcome: SeekOutcome, *, strict: bool) -> bool:
     """Whether the ranks continue from their seeks, given their combined `outcome`.
 
-    Otherwise every rank reads the epoch again, so that none waits for another in a collective meanwhile.
+    Otherwise all ranks read the epoch again. If only some did, the others would wait for them in a collective.
+    `strict` is the job's `checkpoint.strict`.
     """
     if outcome.quality == Quality.DOUBTFUL:
         return not strict and outcome.read_s >= REREAD_LIMIT_S

@@ -21,16 +21,20 @@ from zrun.state.marks.stream_state import StreamState, TakenState
 
 
 class TakeState:
-    """Asks a worker for the state of its stream before its next batch."""
+    """A message from the rank, which asks a worker for the state of its stream before its next batch."""
 
 
 @dataclass
 class SeekingInit:
-    """A `worker_init_fn` that loads the worker's part of a mark after the script's own, and so before `__iter__`."""
+    """A `worker_init_fn` that calls the script's `original` one, and then loads this worker's part of a mark.
+
+    Both happen before the worker calls the dataset's `__iter__`.
+    """
 
     original: Callable[[int], None] | None
     parts: list[dict[str, Any]]
     loaded: tuple[StreamState, dict[str, Any]] | None = None
+    """Once it has run: the stream and the part that was loaded into it, for WorkerData."""
 
     def __call__(self, worker: int) -> None:
         if self.original is not None:
@@ -38,20 +42,25 @@ class SeekingInit:
         info: Any = get_worker_info()
         for part in self.parts:
             if part["worker"] == worker:
+                # The owner is the object with the state_dict(): the dataset, or the one inside Accelerate's wrapper.
                 state = StreamState(stream_state.find_owner(info.dataset), stream_state.DATASET_MIB)
                 state.load(part)
-                state.loaded()
+                state.loaded()  # notes which attributes the load has changed
                 self.loaded = (state, part)
 
 
 class WorkerData:
-    """A worker's copy of the dataset. Create it before the worker's first batch, with its `generators`."""
+    """Follows a worker's copy of the dataset. Create it before the worker's first batch.
+
+    `info` is torch's WorkerInfo, and `generators` has the worker's random number generators by name.
+    """
 
     def __init__(self, info: Any, seeking: SeekingInit | None, generators: Mapping[str, Any]) -> None:
         self.drawn: set[str] = set()
-        """The names of the generators that are no longer as a new worker has them."""
+        """The names of the generators that the worker has drawn from. worker_reports.py adds to them."""
         self._info = info
         self._state: StreamState | None = None
+        """None unless the dataset is a stream with a state_dict()."""
         self._numbers: dict[str, int] = {}
 
         if seeking is not None and seeking.loaded is not None:
@@ -61,6 +70,7 @@ class WorkerData:
             self._state = StreamState(owner, stream_state.DATASET_MIB)
 
     def take_state(self, generators: States) -> TakenState:
+        """Return this worker's part of a mark. It omits unused generators, which a new worker has in the same state."""
         assert self._state is not None
         taken = self._state.take({name: state for name, state in generators.items() if name in self.drawn})
         if taken.part is not None:

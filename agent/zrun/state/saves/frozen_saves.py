@@ -64,8 +64,8 @@ class FrozenSaves:
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
         """Start comparing the frozen tensors with the base model's files.
 
-        `restored` says that zrun has loaded a state since `set_up`. `from_scratch` says that nothing was loaded before
-        `set_up` that a restarted script would not load.
+        `restored` says that zrun has loaded a state since `set_up`. `from_scratch` says that the tensors at `set_up`
+        came only from code that a restarted script runs again.
         """
         if (frozen := self._checkpoints.frozen) is not None:
             frozen.begin(restored=restored, from_scratch=from_scratch)

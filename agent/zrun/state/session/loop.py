@@ -97,7 +97,7 @@ class Loop:
         self._rng = rng.RngState(context.settings.seed, self.rank)
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
         self.saver.open(self.train_state, self.rank, self._world_size)
-        self.stage = max(self.stage, Stage.ENTERED)
+        self.stage = max(self.stage, Stage.ENTERED)  # entering the Session again must not allow a second loop
         self._preview()
 
     def _preview(self) -> None:
@@ -125,9 +125,11 @@ class Loop:
         self._rng.rank = replica.rank
         self._data.replica = replica.rank
 
-        # Between epochs, other loaders' reads are progress.
+        # With this flag, zrun ignores the reads of other DataLoaders. An epoch loop leaves it off, because such reads
+        # show progress between its epochs, as in a validation.
         context.has_loader = isinstance(components.feeder.source, Loader) and epochs is None
         self.feeder = components.feeder
+        # The fingerprint has the settings that a resume compares with those of the saved state.
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
         fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
 
@@ -140,6 +142,7 @@ class Loop:
 
         self.feeder.note_plan(self.train_state.stateful.values(), limit, total)
         self._resume(fingerprint, total, strategy)
+        # After a resume with another global batch size, the same data takes more or fewer steps.
         if context.heartbeat is not None and total is not None:
             context.heartbeat.set_total(total + self.feeder.added_steps)
 
@@ -203,6 +206,7 @@ class Loop:
         """Publish the next step and its batch id, read the batch, and seed the step. Return what the script gets."""
         context = self.context
         step = self.step + 1
+        # If the feeder has already read ahead to see whether the epoch goes on, that time counts towards this step.
         began_at = time.monotonic() - self.feeder.read_ahead_s
         upcoming = self.feeder.upcoming()
         if upcoming is None and self.feeder.source is not None:
@@ -296,6 +300,10 @@ class Loop:
         return str(self.share.batch_id) if self.share is not None else None
 
     def save(self) -> None:
+        """Carry out `run.save()`: at once outside the loop, and otherwise when a step ends.
+
+        A Session that has not been entered cannot save yet, so its request waits too.
+        """
         if self.stage in {Stage.CREATED, Stage.LOOPING}:
             self.saver.save_due = True
         else:
@@ -341,7 +349,8 @@ class Loop:
             self._flush_computed_reports()
             saver.leave()
         elif self.stage is not Stage.CREATED:
-            if error is None and saver.save_due and self.stage >= Stage.LOOPING:  # it left the loop early
+            # The script has called `run.save()`, and has left the loop before that step ended.
+            if error is None and saver.save_due and self.stage >= Stage.LOOPING:
                 self.stage = Stage.LEFT
                 saver.save_due = False
                 saver.save_again()
@@ -359,7 +368,11 @@ class Loop:
         self._audit.close(failed=error is not None)
 
     def exit_unsure(self) -> None:
-        """Exit after either a `break` or an exception: start no collective, and keep the phase for an error report."""
+        """Take the place of `exit` if a script without a `with` block leaves `run.epochs()` early.
+
+        That generator cannot tell a `break` from an exception on this rank alone. So this starts no collective, and
+        leaves the rank's phase as it is for a possible error report.
+        """
         if self.saver.save_due and not self.saver.accumulating and self.rank == 0:
             self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
         self._flush_computed_reports()

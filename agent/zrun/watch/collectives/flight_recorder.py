@@ -32,6 +32,10 @@ class FlightDump:
         self.thread: threading.Thread | None = None
 
     def poll(self, at_boundary: bool) -> None:
+        """Start a dump if the agent has made a new request, and no dump is running.
+
+        Only zrun's watcher thread does so. Calls from the training thread, `at_boundary` of a step, are ignored.
+        """
         request = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
         if at_boundary or request == self._answered or (self.thread is not None and self.thread.is_alive()):
             return
@@ -72,5 +76,5 @@ def _dump() -> dict[str, Any]:
             elif isinstance(value, dict):
                 merged[key] = (merged.get(key) or {}) | value
             else:
-                merged[key] = value or merged.get(key, value)
+                merged[key] = value or merged.get(key, value)  # an empty value does not replace an earlier buffer's
     return merged

@@ -1,7 +1,9 @@
 """Marks each of FSDP's collectives with the module that it serves, for the report on ranks that disagree.
 
-A stack could not tell that module: a GPU's host has moved on, and gloo aborts the process if the sizes differ. So the
-heartbeat has a number with each collective, and the agent learns each number's name once.
+If rank 0 gathers `layers.3` while rank 1 gathers `layers.4`, the report should name both. A stack trace comes too late
+for that: on a GPU, Python has already run ahead, and gloo aborts the process if the tensors' sizes differ.
+
+So each module gets a number, which the heartbeat records with each collective. The agent is told each name once.
 """
 
 from typing import Any, Final
@@ -22,7 +24,10 @@ class _ModuleMarks:
         self._numbers: dict[str, int] = {}
 
     def mark_call(self, name: str | None) -> Observation:
-        """Attribute a call's collectives to a module. Its name is None until FSDP's first forward pass."""
+        """Attribute the collectives of one of FSDP's calls to the module `name`.
+
+        The name is "" for the root module, and None until FSDP's first forward pass.
+        """
         heartbeat = self._rank.heartbeat
         if heartbeat is None or name is None:
             return
@@ -32,8 +37,8 @@ class _ModuleMarks:
             self._rank.note(RankEventKind.SHARDED_MODULE, index=self._numbers[name], name=name or _ROOT)
 
         outer_module = heartbeat.module
-        heartbeat.module = self._numbers.get(name, 0)
-        yield
+        heartbeat.module = self._numbers.get(name, 0)  # 0 names no module
+        yield  # `patches.observe` runs FSDP's call here
         heartbeat.module = outer_module
 
 
@@ -61,7 +66,11 @@ def install_fsdp1(patches: Patches, rank: RankContext) -> None:
 
 
 def _name_flat_module(state: Any, flat_parameter: Any) -> str | None:
-    """FSDP1 names only parameters: from the root, and from their sharded module. The difference names that module."""
+    """Return the name of the module that a flat parameter belongs to, or None if it is not known yet.
+
+    FSDP1 keeps only the names of parameters. If the first one is `layers.3.attn.weight` from the root, and
+    `attn.weight` within its sharded module, then that module is `layers.3`.
+    """
     names_from_root = state._exec_order_data.param_to_fqn  # noqa: SLF001
     originals = flat_parameter._params  # noqa: SLF001 - None without use_orig_params
     names = names_from_root.get(flat_parameter)

@@ -21,7 +21,8 @@ class ProtectionReporter:
 
     Rank 0 reports at the first step after a change, and only if the facts differ from those reported last.
 
-    So the savers that leave at the end of a training, or after an exception, cause no report: their saves stay valid.
+    When a training ends or raises, its savers are removed. No step follows, so that is not reported as a loss of
+    protection. That is intended, because their saves stay valid.
     """
 
     def __init__(self, rank: RankContext) -> None:

@@ -1,11 +1,11 @@
 """Decides whether a Python program below a command runs as a job from its first line, because it imports Lightning.
 
-Lightning's launcher makes its own process rank 0, and a process cannot become a watched rank halfway. Nobody can tell
-whether the program will get there, so it runs as it would behind `zrun python`. That is only safe for a plain stage
-of the command. Any other program runs as it is, and is started again if it does reach that launcher.
+Take `zrun bash all.sh`, with the line `python fit.py`. If fit.py reaches Lightning's launcher, its own process becomes
+rank 0. But zrun cannot begin to watch a process halfway, and would have to start the program again. To avoid that, a
+program that imports Lightning runs as if the line were `zrun python fit.py`.
 
-Take `zrun bash all.sh`. A line `python fit.py` in that script is a *plain stage*: it runs in the foreground, and the
-shell waits for it. `python serve.py &` is not. The CommandFolder's context describes the command above this process.
+That is safe only for a *plain stage* of the command, which runs in the foreground while the shell waits for it. Any
+other program, such as `python serve.py &`, runs as it is, and is started again only if it does reach the launcher.
 """
 
 import os
@@ -23,7 +23,7 @@ from zrun.worker.startup.script_imports import imports_package
 
 _PACKAGES: Final = ("lightning", "lightning_fabric", "pytorch_lightning")
 _OWN_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")
-"""`fabric run` goes on to torchrun."""
+"""Lightning's own commands. `fabric run` calls torchrun, and zrun takes over there."""
 _OF_A_CLUSTER: Final = ("RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
 _INTERACTIVE_JOBS: Final = ("bash", "interactive")
 """In any other Slurm job with tasks, Lightning leaves the start of its processes to Slurm."""
@@ -38,7 +38,7 @@ def is_job(words: list[str]) -> bool:
     if folder is None or not patches.is_on("lightning-launcher"):
         return False
 
-    context = folder.context()
+    context = folder.context()  # describes the command, such as `bash all.sh`
     is_module = sys.argv[0] == "-m"
     program = ["-m", words[-1]] if is_module else [words[-1]]
     if not is_module and not Path(program[0]).is_file():  # reading a pipe would use it up
@@ -48,10 +48,12 @@ def is_job(words: list[str]) -> bool:
 
     script_dir = Path.cwd() if is_module else Path(program[0]).resolve().parent
     imports_lightning = imports_package(program, [str(script_dir), *sys.path], _PACKAGES, follows_tools=True)
+    # An unfinished run that zrun has started from the launcher can be resumed only from there.
     return imports_lightning and not may_resume_launch(context, program)
 
 
 def _is_part_of_cluster(context: CommandContext) -> bool:
+    """Whether this may be one of several copies of the program, which Slurm, zrun or another launcher has started."""
     has_tasks = bool(env.get("SLURM_NTASKS")) and env.get("SLURM_JOB_NAME") not in _INTERACTIVE_JOBS
     is_elsewhere = context.nodes is not None or context.is_spare_copy or env.get("SLURM_STEP_ID") != context.slurm_step
     return has_tasks or is_elsewhere or bool(env.select(_OF_A_CLUSTER))
@@ -60,14 +62,17 @@ def _is_part_of_cluster(context: CommandContext) -> bool:
 def _is_plain_stage(host: int) -> bool:
     """Whether this process is an ordinary foreground step of the command, whose process is `host`.
 
-    The command waits for a job, and ends if that is stopped. So a job must be neither a service nor a helper. Three
-    signs rule that out: `timeout` gives its command a process group, a shell ignores SIGINT for a background command,
-    and a caller that has loaded torch may be the training.
+    The command waits for a job, and ends if that is stopped. So a background service or a helper must not become one.
     """
     callers = list(procfs.ancestors(os.getpid()))
+    # A wrapper such as `timeout` puts its program into another process group.
     if host not in callers or os.getpgrp() != os.getpgid(host):
         return False
+
+    # A shell starts a background program with SIGINT ignored. That shows nothing if the command ignores it too.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and not procfs.has_signal(host, "SigIgn", signal.SIGINT):
         return False
+
+    # A caller that has loaded torch may be the real training, and this program only its helper.
     maps = (procfs.read_or_empty(procfs.PROC / str(pid) / "maps") for pid in callers[: callers.index(host) + 1])
     return not any("libtorch_python" in text for text in maps)

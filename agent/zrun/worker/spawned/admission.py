@@ -20,7 +20,8 @@ _POLL_S: Final = 0.01
 def announce(sender: RankContext, pid: int, number: int, size: int, rendezvous: str | None) -> Path:
     """Ask the agent to watch a process as rank `number` of `size`. Return its new heartbeat block. Raises OSError.
 
-    A rank without a `rendezvous` belongs to no single group, and runs the whole script.
+    `rendezvous` identifies the process group that it joins. It is None for the ranks that Lightning starts, which run
+    the whole script and so belong to no single group.
     """
     folder = Path(env.get(env.SHM_DIR))
     block = heartbeat_path(folder, number)  # where the bootstrap looks for it

@@ -1,12 +1,12 @@
 """Sets up a worker that the script has started, so that it runs as under `python` and its saves are tracked.
 
-The worker gets a context of its own, with a heartbeat that nobody reads. If it joins a process group, member.py
-replaces that context with a rank's. `current_rank()` returns neither, so to Session and the frameworks' adapters this
-stays a process without an agent.
+Take a script that calls `mp.spawn`. The script's own process is a rank of the job, and hands each worker a
+`WorkerStart` (new_workers.py). The worker calls `set_up`, and gets a context with a heartbeat that nobody reads. If it
+later joins a process group, member.py replaces that context with one that the agent watches. `current_rank()` returns
+neither, so to Session and the frameworks' adapters this stays a process without an agent.
 
-"Its rank" is the script's process, which describes the worker in a `WorkerStart` (new_workers.py). The *tracker*
-follows the files that a process saves and loads. It writes them, with the steps, to the *ledger*, a record in the run
-directory from which a later attempt learns what to resume from.
+The *tracker* follows the files that a process saves and loads. It writes them, with the steps, to the *ledger*, a
+record in the run directory from which a later attempt learns what to resume from.
 """
 
 import os
@@ -59,9 +59,10 @@ _UNKNOWN_WORLD_SIZE: Final = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class WorkerStart:
-    """What a worker needs from its rank.
+    """What a worker needs from the script that has started it.
 
-    Another version of Python may unpickle it, so it holds only built-in types and zrun's. Even Path has moved.
+    Another version of Python may unpickle it, so it holds only built-in types and zrun's. Paths are strings, because
+    the module of `Path` differs between versions.
     """
 
     rank: int
@@ -76,11 +77,11 @@ class WorkerStart:
     """The script's stdout and stderr, by descriptor."""
     stderr_spool: str | None
     handover: dict[str, Any] | None
-    """What the rank's tracker of saves passes on to the worker's, or None if the rank does not track saves."""
+    """What the script's tracker passes on to the worker's, or None if saves are not tracked."""
     trained_until: int | None
     """The last step of the attempt's earlier training, if it has had any."""
     is_copy: bool = False
-    """Its rank is not the node's first, so it may be about to duplicate that rank's training (startup/own_group.py)."""
+    """The script runs once per rank, and this worker's parent is not the first copy on its node."""
     run_id: str = ""
     """The script's TORCHELASTIC_RUN_ID."""
 
@@ -125,19 +126,21 @@ def set_up(start: WorkerStart) -> None:
         create_heartbeat(Path(folder, "heartbeat"), worker.rank, worker.attempt, 0.0)
         worker.heartbeat = HeartbeatWriter(Path(folder, "heartbeat"))
 
-    features = ["own-store"]
-    # The variable is set if the script's descendants may become ranks.
-    if env.get(env.INVITATION):  # a group gets its timeout before its processes become ranks
+    features = ["own-store"]  # lets the workers host a rendezvous store on a port of their choice
+    # With an INVITATION, the worker becomes a rank if it joins a group. The group's timeout is set before that happens,
+    # so its hook is needed already.
+    if env.get(env.INVITATION):
         features.append("group-timeouts")
     install(worker, start, features)
-    # Fail the script's rank if this worker does start a second copy of the training.
+
+    # If each copy of the script spawned a whole group, the training would run several times. Fail the rank then.
     if start.is_copy and not worker.settings.observe:
         own_group.watch(worker, worker.fail_rank)
 
 
 def own_start() -> WorkerStart | None:
     """Return this process's WorkerStart, or None if it has none, or has only inherited its parent's by a fork."""
-    if not _current or _current[0].context.child:
+    if not _current or _current[0].context.child:  # a fork sets `child` in the inherited context
         return None
     return _current[0].start
 
@@ -201,6 +204,7 @@ def install(worker: WorkerContext, start: WorkerStart, features: list[str]) -> N
 
     if (tracker := hooks.current()) is not None:
         tracker.handover.adopt(start.handover)
+        # Earlier processes of this attempt have trained, so this worker counts on from their last step.
         if start.trained_until is not None:
             with tracker.paused():
                 tracker.resumption.follow_earlier_stage(start.trained_until)

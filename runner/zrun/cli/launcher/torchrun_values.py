@@ -55,7 +55,7 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
     )
 
     if meeting is not None:
-        # In an elastic job, nodes may still join at this port later, so the ranks' store cannot have it.
+        # An elastic job keeps the rendezvous port open for nodes that join later, so it cannot be the MASTER_PORT.
         fixed = static and spec.nodes_min == spec.nodes_max
         return replace(values, address=meeting.host, port=meeting.port, port_required=True) if fixed else values
     if standalone or not static:

@@ -65,11 +65,13 @@ class Link:
         """When the connection was opened, on the clock that leaves out the coordinator's own stalls."""
         self.frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
         self.closed_because = ""
+
         self.configured: set[str] = set()
         """Jobs whose config has been sent over this connection."""
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
         self.requested_secrets: set[str] = set()
+
         self.workload: Workload | None = None
         """The Kubernetes workload to which the agent's token confines it, if any."""
         self.peer_lists: PeerLists | None = None

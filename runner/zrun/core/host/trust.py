@@ -46,8 +46,8 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
 
     Args:
         path: A file or folder.
-        exported: The name goes into the environment, from which programs load it without any check, also after the
-            job and on other nodes. Anyone could create it there, if it were below a shared folder such as /tmp.
+        exported: The path will be put in an environment variable, and so be loaded unchecked, even on other nodes.
+            It must then not be below a shared folder such as /tmp, because anyone could create it on such a node.
         missing_ok: Judge only the part of the path that exists.
 
     """

@@ -17,6 +17,7 @@ PROVED: Final = "proved"
 LIKELY: Final = "likely"
 UNSURE: Final = "unsure"
 _REFINABLE_KINDS: Final = {"not-arrived", "behind", "all-stuck"}
+"""The kinds that name no cause: a rank has not reached its peers' collective, lags behind them, or all stand still."""
 
 
 def classify_hang(diagnosis: Diagnosis) -> str:

@@ -8,9 +8,8 @@ After every event, machine.py calls the function of the job's stage, which retur
     ENDING               `advance_ending`     the ranks are being killed; a restart decision follows
     STOPPING, RENEWING   `advance_stopping`   the ranks save and stop, for a requested stop or restart
 
-`conclude` ends the job, after its newest snapshot has been written to disk. A *strike* counts a fault against a node or
-a batch. Data with enough strikes is *poison*, and is *quarantined*: later attempts leave it out. If the error comes all
-the same, the quarantine is *lifted*. `job.spent` keeps that history with the restart budgets.
+`conclude` ends the job, after its newest snapshot has been written to disk. An incident's *verdict* is its root cause,
+which `update_verdict` computes from the evidence so far. `job.spent` has the used restart budgets and past failures.
 """
 
 from zrun.core.diagnosis.failure import Failure
@@ -73,7 +72,7 @@ def advance_ending(context: EventContext) -> None:
     if unhealthy_members(job):  # a health report may have arrived after the last failure
         update_verdict(context)
     _close_attempt(context, attempt, "fault", incident)
-    if incident.verdict is None:
+    if incident.verdict is None:  # the restart decision needs one
         update_verdict(context)
     # If the user has launched the job again since the fault, it restarts at once, whatever was decided.
     decision = restart_for_launch(job, attempt, decide(job, attempt, incident))
@@ -135,7 +134,8 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
     context.record("attempt-over", attempt=attempt.number, outcome=outcome, last_step=attempt.last_step)
     if incident is not None:
         strike_nodes(context, incident)
-        if incident.headline == PEER_LOST and incident.verdict is not None:  # nothing better has turned up
+        # PEER_LOST is a provisional headline, shown while other nodes may still report the real cause. None has.
+        if incident.headline == PEER_LOST and incident.verdict is not None:
             incident.headline = incident.verdict.headline
             context.update_incident(incident)
 
@@ -151,6 +151,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     incident.hint = decision.hint
     incident.waited = decision.waits
     incident.first_incident = decision.first_incident
+    # The error has turned out to be a bug, which first showed in that earlier incident.
     if decision.first_incident is not None:
         _clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
     if not decision.restart and (not decision.hint or context.spec.observe):
@@ -198,7 +199,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
 def _quarantine_data(
     context: EventContext, attempt: AttemptRecord, incident: Incident, entries: tuple[str, ...]
 ) -> None:
-    """Leave these batches or samples out of later attempts, and keep what would show that this has not helped."""
+    """Leave these batches or samples out of later attempts, and classify the fault as POISON, which means bad data."""
     job = context.job
     assert incident.verdict is not None
     failure = incident.verdict.failure
@@ -245,7 +246,10 @@ def _clear_data_of_blame(context: EventContext, first: Incident) -> None:
 
 
 def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
-    """Add a strike against the batch on which the attempt has failed, if that batch can be the cause."""
+    """Count a strike against the batch on which the attempt has failed, if that batch can be the cause.
+
+    A batch with enough strikes is left out of later attempts.
+    """
     failure = incident.verdict.failure if incident.verdict is not None else None
     if (
         failure is not None

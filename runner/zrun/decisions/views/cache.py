@@ -17,8 +17,8 @@ from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentS
 class ViewCache:
     """The cached views of one job, by the number of the attempt or incident.
 
-    All callers get the same dictionaries, and must not change them. The exception is the timestamp `at`, which always
-    gets the same value.
+    All callers get the same dictionaries, and must not change them. Only the coordinator corrects the timestamp `at`
+    in place, which is harmless because it writes the same value each time.
     """
 
     def __init__(self) -> None:

@@ -192,6 +192,7 @@ def job_view(
         "metrics": next((dict(node.metrics) for node in nodes.values() if node.metrics), {}),
         "warnings": warnings,
         "left_behind": [leftover for node in nodes.values() for leftover in node.left_behind],
+        # The coordinator fills in these two, from its own measurements.
         "stragglers": [],
         "steps_per_s": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
@@ -428,6 +429,7 @@ def reached_step(job: Job, reported: int) -> int:
 
 
 def _step(job: Job, rows: Sequence[RankRow]) -> int:
+    """Return the step of the rank that is furthest behind, or the journaled step if no rank has reported one."""
     return min(row.step for row in rows) if any(row.step for row in rows) else reached_step(job, 0)
 
 

@@ -71,6 +71,7 @@ def _run_init(child: int) -> int:
         received = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
         if received is None or received.si_signo == signal.SIGCHLD:
             continue
+        # A terminal's hangup is the exception: the kernel sends it only to the session's leader.
         if received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP:
             for pid in remaining:
                 send(pid, received.si_signo)

@@ -1,8 +1,13 @@
 """Restores the values that have memory: storages, NumPy arrays and buffers, and the tensors that view them.
 
-A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
-what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
-does not exist or cannot be made.
+The functions share these arguments:
+
+    node    The dict that describes the saved object. Its "shape" has all that cannot be changed in place, such as a
+            tensor's class, dtype and size.
+    live    The corresponding value in the restarted script, or MISSING if there is none.
+    view    What the `viewer` has found out about `live`, or None. `view.data` is its memory, as a tensor of bytes.
+
+They return `live` if it can be reused, otherwise a new value, or MISSING if none can be made.
 """
 
 import sys
@@ -32,6 +37,7 @@ def restore_bytes(
     if view is not None and view.data is not None:
         if torch.equal(view.data.cpu(), saved.cpu()):
             return live
+        # The user may have edited a small value in the script. Note that the saved one overrides it.
         if view.data.is_cpu and view.data.numel() <= LARGE_BYTES:
             overrides.note_content(node)
         if _owns_memory(live):
@@ -56,8 +62,9 @@ def restore_bytes(
 def _owns_memory(value: Any) -> bool:
     """Return whether the value's memory may be overwritten. Borrowed memory may be read-only, or the data set's."""
     if isinstance(value, torch.UntypedStorage):
+        # A storage that torch has allocated is resizable, unless it is in shared memory. A mapped file has a name.
         return value.resizable() or (value.device.type == "cpu" and value.is_shared() and value.filename is None)
-    flags = getattr(value, "flags", None)
+    flags = getattr(value, "flags", None)  # a NumPy array has flags, and a plain buffer has none
     return flags is None or bool(flags.owndata and flags.writeable)
 
 
@@ -85,7 +92,8 @@ def restore_tensor(
     is_part_of_model: bool,
 ) -> Any:
     """Return the node's tensor, as a view of its restored `storage`. `refuse` ends the attempt."""
-    # `is_attached` says that the tensor was the result of an autograd graph, as a loss is.
+    # `is_attached` says that the tensor was the result of an autograd graph, as a loss is. That graph was not saved, so
+    # such a tensor is replaced even if it has the right storage. A view of the model's own tensors is kept.
     name, dtype, size, stride, offset, is_attached = node["shape"]
     if live is not MISSING and live.untyped_storage() is storage and (is_part_of_model or not is_attached):
         return live
@@ -94,6 +102,7 @@ def restore_tensor(
     data.set_(storage, offset, size, stride)
     if is_attached:
         return _attach(node, data, refuse)
+    # Keep the live object if possible, because others may refer to it. One from `inference_mode` is replaced.
     if live is not MISSING and not live.is_inference():
         live.data = data
         return live
@@ -102,7 +111,7 @@ def restore_tensor(
 
 
 def _attach(node: Node, data: torch.Tensor, refuse: Callable[[RefusalError], NoReturn]) -> torch.Tensor:
-    """Give a tensor that has lost its autograd graph another one, which notices if the script needs that."""
+    """Give a tensor a stand-in for its lost autograd graph: a multiplication by 1, whose backward calls `refuse`."""
     refusal = RefusalError(f"a backward pass goes through {node['path']}, whose graph cannot be saved")
     factor = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
     with torch.enable_grad():
@@ -124,7 +133,7 @@ class _Tripwire(torch.autograd.Function):
 
 
 def make_sharded(node: Node, local: torch.Tensor, of_models: Iterable[Any]) -> Any:
-    """Make a sharded tensor. That needs a parameter that is sharded alike, as for a gradient or an average."""
+    """Make a DTensor around `local`, such as a gradient. Its mesh comes from a model's tensor that is sharded alike."""
     _class, _dtype, size, placements = node["shape"]
     for like in filter(is_sharded, of_models):
         if [list(like.shape), str(like.placements)] == [size, placements]:

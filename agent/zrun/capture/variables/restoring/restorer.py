@@ -42,6 +42,7 @@ class RestorerHost(Protocol):
     changed: set[str]
     """The paths of the values that training had changed before the save."""
     was_edited: bool
+    """Whether the script was edited since the save."""
     refuse: Callable[[RefusalError], NoReturn]
     """Ends the attempt."""
 
@@ -49,11 +50,11 @@ class RestorerHost(Protocol):
         """Whether a live value is a reading of this process's clock."""
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
-        """Return an iterator of `loader` that continues a saved pass. It is `iterator`, unless that is MISSING."""
+        """Return an iterator that continues `loader` where it was saved. It is `iterator`, unless that is MISSING."""
 
 
 class GraphRestorer:
-    """Makes one pass over the graph, in three stages.
+    """Restores the graph once, in three stages.
 
     Say that `stats = {"losses": [0.5], "best": Meter()}` was saved, and that the set-up has made `{"losses": []}`:
 
@@ -63,8 +64,8 @@ class GraphRestorer:
 
     A value exists before it is filled, so values may refer to each other in cycles.
 
-    A resume makes several passes while the script's loops skip to their saved iterations. Only a `final` pass, after
-    the skipping, moves iterators, because until then the loops advance them.
+    A resume restores the graph several times while the script's loops skip to their saved iterations. Only the `final`
+    time, after the skipping, moves iterators, because until then the loops advance them.
     """
 
     def __init__(self, resume: RestorerHost, viewer: Viewer, held: Mapping[str, Any], *, final: bool) -> None:
@@ -93,7 +94,7 @@ class GraphRestorer:
     def value_of(self, index: int) -> Any:
         """Return the live value for a node, or MISSING. Its attributes and mutable items may be yet to come."""
         if index not in self._values:
-            self._values[index] = MISSING  # for a tuple that holds itself
+            self._values[index] = MISSING  # ends the recursion if a tuple holds itself
             self._values[index] = self._make(self._nodes[index], self.pairing.pairs.get(index))
             if self._values[index] is not MISSING:
                 self._unfilled.append(index)
@@ -103,6 +104,7 @@ class GraphRestorer:
         """Return the value that a reference stands for. An atom that equals the `current` value gives that object."""
         if graph.is_node(reference):
             return self.value_of(reference[0])
+        # A number or a string is stored as it is. Other atoms are encoded as dicts, such as {"tuple": [1, 2]}.
         if type(reference) is not dict:
             return reference
         is_equal = current is not MISSING and atoms.is_same(atoms.encode(current), reference)
@@ -131,6 +133,7 @@ class GraphRestorer:
         return building.build(node) if live is MISSING or is_stale else live
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
+        """Restore a storage, a NumPy array or a buffer."""
         if "within" in node:  # its memory lay inside another node's
             owner_index, _ = node["within"]
             if (owner := self.value_of(owner_index)) is not MISSING:
@@ -142,6 +145,7 @@ class GraphRestorer:
         return memory.restore_bytes(node, saved, live, view, self._viewer, self.overrides)
 
     def _from_items(self, node: Node, live: Any, view: View | None, items: list[Any]) -> Any:
+        """Restore a value that cannot exist before its `items`, such as a tuple, or a tensor with its storage."""
         kind = node["kind"]
         if kind == Kind.PASS:
             (loader,) = items
@@ -150,6 +154,7 @@ class GraphRestorer:
         if kind == Kind.TENSOR:
             (storage,) = items
             (storage_index,) = node["items"][0]
+            # A HELD storage belongs to a model or an optimizer, and has been loaded with it.
             is_part_of_model = self._nodes[storage_index]["kind"] == Kind.HELD
             return memory.restore_tensor(node, live, storage, self._resume.refuse, is_part_of_model=is_part_of_model)
 
@@ -157,6 +162,7 @@ class GraphRestorer:
         if kind == Kind.ITERATOR:
             if has_these_items and positions.seek(node, live, view):
                 return live
+            # The live iterator has to be replaced. Note that, because the resume is refused if a loop still reads it.
             self.pairing.misplaced[id(live)] = node["path"]
             return positions.make_iterator(node, items)
         if has_these_items:

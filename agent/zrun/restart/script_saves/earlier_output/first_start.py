@@ -1,4 +1,11 @@
-"""What a task of srun has left before the tasks became this job (worker/command/task_folders.py)."""
+"""Remembers the files and folders that a script has created under srun, before zrun started it a second time.
+
+The tasks of srun become one job at their first process group, and each then runs its script again from the top. The
+script may now stumble over its own output, as with `os.mkdir("out")`. So each task lists what its *first start* has
+created, in the file that the variable TASK_FOLDERS names (worker/command/task_folders.py).
+
+This module keeps those lists in the ledger, the job's log of saves, where all ranks and later attempts find them.
+"""
 
 import json
 from contextlib import suppress
@@ -23,7 +30,8 @@ def record(ledger: Ledger) -> None:
     file = Path(env.get(env.TASK_FOLDERS))
     with suppress(OSError):
         paths = {Path(name) for name in json.loads(file.read_text()) if is_the_scripts(f"{name}/")}
-        # Native code, such as that of torch.save, writes unseen. Its files must not count as another job's checkpoints.
+        # The list lacks files that native code has written, as in torch.save. Add those in the listed folders, or they
+        # would be taken for another job's checkpoints.
         paths |= {part for path in paths for part in path.glob("*") if _is_state_file(part)}
         ledger.append(_FIRST_START, paths=sorted(map(str, paths)))
         file.unlink()
@@ -31,19 +39,19 @@ def record(ledger: Ledger) -> None:
 
 def created_paths(ledger: Ledger) -> frozenset[Path]:
     """Return the files and folders that any of the tasks has created. Raises OSError."""
-    if not env.get(env.TASK):
+    if not env.get(env.TASK):  # this rank is not a task of srun
         return frozenset()
     entries = [entry for entry in ledger.read() if entry["event"] == _FIRST_START]
     return frozenset(Path(name) for entry in entries for name in entry["paths"])
 
 
 def may_have_caused(error: BaseException | None, ledger: Ledger) -> bool:
-    """Whether the script has ended sooner than its first start, or has looked in vain in a folder of that start.
-
-    The latter happens to a script that takes an existing folder as the sign to resume.
-    """
+    """Whether the output of the first start may be the reason why the script has ended, with `error` if any."""
+    # The variable is unset at the first process group. So the script has ended in code that its first start got past.
     if env.get(env.TASK_FOLDERS):
         return True
+
+    # A script may take an existing folder as the sign to resume, and then fail to find a checkpoint in it.
     if isinstance(error, FileNotFoundError) and (missing := real_path(error.filename)):
         with suppress(OSError):
             return not created_paths(ledger).isdisjoint(missing.parents)

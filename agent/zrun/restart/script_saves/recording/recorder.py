@@ -36,9 +36,9 @@ class SaveRecorder:
         self, rank: RankContext, ledger: Ledger, resumption: Resumption, *, earlier: Files, ignored: list[Path]
     ) -> None:
         self.written: dict[Path, SaveId | None] = {}
-        """The files that this process has saved, each with its save if the weights in it are known."""
+        """For each file that this process has saved, the attempt and step of its weights, or None if unknown."""
         self.open_steps: set[int] = set()
-        """The steps after which this rank has written something, until it has completed another one."""
+        """The steps whose saves may be unfinished. One after step 100 is open at least until step 101 is complete."""
         self.open_save = OpenSave(rank)
         """Shows the agent that a save is in progress."""
         self._state_folder: Path | None = None
@@ -72,7 +72,10 @@ class SaveRecorder:
             self._enter_in_save("made", path)
 
     def record_file(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
-        """Enter a file in the ledger if it is part of a save. It is `known` if an earlier attempt has saved it too."""
+        """Enter a file in the ledger if it is part of a save.
+
+        It is `known` if an earlier attempt has saved it too. `holds` says whether it has weights or optimizer state.
+        """
         if not self.is_tracked(path):
             return
         if not kind and path.parent == self._state_folder and file_types.may_accompany(path):
@@ -93,6 +96,7 @@ class SaveRecorder:
         if async_save is not None:
             async_save.has_files = True
         elif save is not None and self._resumption.stepped and kind is Kind.STATE:
+            # The training thread is writing its current state, so an ordinary save is in progress in this folder.
             self._state_folder = path.parent
             self._record_weights(save)
         if self._state_folder is not None:
@@ -102,6 +106,7 @@ class SaveRecorder:
         """Return the save whose weights a file written now would hold, or None if that is unknown."""
         if not self._resumption.stepped:  # it has the weights that the script has just loaded
             return self._resumption.loaded_save
+        # Another thread may be writing a copy of the weights from any earlier step.
         return SaveId(self._rank.attempt, self._training.step) if self._training.in_training_thread() else None
 
     def _enter_in_save(self, event: str, path: Path, **fields: Any) -> None:
@@ -137,7 +142,11 @@ class SaveRecorder:
         return save
 
     def end_async_save(self, save: AsyncSave, *, succeeded: bool) -> None:
-        """Call from any thread. The files that another process has written are recorded only now."""
+        """Finish the record of an `async_save`. Any thread may call this.
+
+        If torch has written it in a separate process, `record_file` has seen nothing, and `has_files` is false. Rank 0
+        then records all files of the folder, on behalf of all ranks.
+        """
         try:
             if not succeeded:
                 self.open_steps.discard(save.id.step)  # so that it never counts as finished
