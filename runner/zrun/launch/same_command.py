@@ -196,16 +196,9 @@ class Command:
             return None
 
         record = command_record.read(directory / manifest.CONTROL)
-        # Without `--resume=JOB`, the record beside the checkpoints names the run. Its directory must be gone, and its
-        # command must be this one. A bare `--resume` allows other variables, and `--name` allows any difference.
+        # Without `--resume=JOB`, the record beside the checkpoints names the run.
         if not job:
-            if record is None or record.folder.spec_json.exists():
-                return None
-            differences = self.compare(record)
-            is_other_command = (
-                differences is None or differences.words or (differences.variables and self.resume is None)
-            )
-            if is_other_command and not self.named:
+            if record is None or not self._may_adopt(record):
                 return None
             job = record.folder.job
 
@@ -223,6 +216,18 @@ class Command:
         folder = runs.make_folder(self.runs_dir, self.spec.name, job)
         text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
         return RunChoice(folder, text, earlier_attempts=last_attempt)
+
+    def _may_adopt(self, record: CommandRecord) -> bool:
+        """Whether the recorded run has lost its directory, and its command counts as this one."""
+        if record.folder.spec_json.exists():
+            return False
+
+        differences = self.compare(record)
+        if self.named:  # `--name` allows any difference
+            return True
+        if differences is None or differences.words:
+            return False
+        return not differences.variables or self.resume is not None  # a bare `--resume` allows other variables
 
 
 def mark_twins(folders: Iterable[RunFolder]) -> None:
@@ -336,9 +341,9 @@ def _is_live(folder: RunFolder, command: Command) -> bool:
     if coordinator_responds(folder):
         return True
 
-    run_job = run.slurm
-    is_in_other_slurm_job = run_job is not None and (command.slurm is None or run_job.id != command.slurm.id)
-    if run_job and is_in_other_slurm_job and (running := slurm_job.is_running(run_job)) is not None:
+    slurm_of_run = run.slurm
+    is_in_other_slurm_job = slurm_of_run is not None and (command.slurm is None or slurm_of_run.id != command.slurm.id)
+    if slurm_of_run and is_in_other_slurm_job and (running := slurm_job.is_running(slurm_of_run)) is not None:
         return running  # Slurm's answer also holds where the nodes do not see each other's locks
 
     # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while, so there

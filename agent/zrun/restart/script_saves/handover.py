@@ -133,8 +133,12 @@ class Handover:
 
         save = self._saves[-1]
         defect = cut_off_saves.find_defect(save, self._saves)
+        if not defect:
+            return
+
         # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
-        if not defect or not self.is_shared(save.id.attempt, min(save.created, default=None)):
+        first_path = min(save.created, default=None)  # a folder sorts before its files
+        if not self.is_shared(save.id.attempt, first_path):
             return
 
         # If the save has a complete checkpoint, and only further files were cut off, that checkpoint stays.

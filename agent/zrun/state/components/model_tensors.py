@@ -74,19 +74,24 @@ def save_custom(
 def custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
     """The outermost modules with a custom state_dict(), which includes that of their submodules."""
     states: list[CustomState] = []
+    # An engine's own state_dict() does not count, because zrun's adapter for that engine describes its state.
     covered = {id(adapter.engine) for adapter in model.adapters.values()}
     modules = model.wrappers | model.modules
     custom_classes = set(filter(overrides_state_dict, set(map(type, modules.values()))))
+
     for name, module in modules.items():
-        if id(module) not in covered and (type(module) in custom_classes or has_custom_hooks(module)):
-            covered.update(map(id, module.modules()))
-            inside = index_module(module)
-            # An engine manages some of this module, and its hooks would gather the whole model in state_dict().
-            if inside.adapters or any(id(inner) in model.replaced for inner in module.modules()):
-                states.append(OmittedState(f"{component}/{name}", module))
-                continue
-            standard = {*inside.parameters, *inside.buffers, *inside.aliases}
-            states.append(CustomState(f"{component}/{name}", module, standard))
+        if id(module) in covered or not (type(module) in custom_classes or has_custom_hooks(module)):
+            continue
+        covered.update(map(id, module.modules()))
+
+        # If the module contains an engine, or parameters that an engine has replaced, its state_dict() would gather the
+        # whole model. An OmittedState never calls it, and reports the state as missing.
+        contents = index_module(module)
+        if contents.adapters or any(id(inner) in model.replaced for inner in module.modules()):
+            states.append(OmittedState(f"{component}/{name}", module))
+        else:
+            saved_anyway = {*contents.parameters, *contents.buffers, *contents.aliases}  # aliases name tied tensors
+            states.append(CustomState(f"{component}/{name}", module, saved_anyway))
     return states
 
 

@@ -33,7 +33,7 @@ class SeekingInit:
 
     original: Callable[[int], None] | None
     parts: list[dict[str, Any]]
-    loaded: tuple[StreamState, dict[str, Any]] | None = None
+    restored: tuple[StreamState, dict[str, Any]] | None = None
     """Once it has run: the stream and the part that was loaded into it, for WorkerData."""
 
     def __call__(self, worker: int) -> None:
@@ -46,7 +46,7 @@ class SeekingInit:
                 state = StreamState(stream_state.find_owner(info.dataset), stream_state.DATASET_MIB)
                 state.load(part)
                 state.loaded()  # notes which attributes the load has changed
-                self.loaded = (state, part)
+                self.restored = (state, part)
 
 
 class WorkerData:
@@ -61,10 +61,10 @@ class WorkerData:
         self._info = info
         self._state: StreamState | None = None
         """None unless the dataset is a stream with a state_dict()."""
-        self._numbers: dict[str, int] = {}
+        self._counters: dict[str, int] = {}
 
-        if seeking is not None and seeking.loaded is not None:
-            self._state, part = seeking.loaded
+        if seeking is not None and seeking.restored is not None:
+            self._state, part = seeking.restored
             self.drawn = stream_state.restore_generators(part, generators)
         elif isinstance(info.dataset, IterableDataset) and (owner := stream_state.find_owner(info.dataset)) is not None:
             self._state = StreamState(owner, stream_state.DATASET_MIB)
@@ -85,11 +85,11 @@ class WorkerData:
         """Return the integers of a map-style dataset that have changed since the last call. No resume restores them."""
         if isinstance(self._info.dataset, IterableDataset):
             return []
-        before = self._numbers
-        self._numbers = {
+        before = self._counters
+        self._counters = {
             f"{type(dataset).__name__}.{name}": value
             for dataset in nested_datasets(self._info.dataset)
             for name, value in attributes_of(dataset).items()
             if type(value) is int
         }
-        return [name for name, value in self._numbers.items() if before.get(name, value) != value]
+        return [name for name, value in self._counters.items() if before.get(name, value) != value]

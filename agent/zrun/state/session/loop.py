@@ -133,18 +133,18 @@ class Loop:
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
         fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
 
-        limit = total
+        planned_steps = total
         if epochs is not None:
             fingerprint["total_epochs"] = epochs
-            total = epochs * self.feeder.length if self.feeder.length else None
-        if context.heartbeat is not None and total is not None:
-            context.heartbeat.set_total(total)
+            planned_steps = epochs * self.feeder.length if self.feeder.length else None
+        if context.heartbeat is not None and planned_steps is not None:
+            context.heartbeat.set_total(planned_steps)
 
-        self.feeder.note_plan(self.train_state.stateful.values(), limit, total)
-        self._resume(fingerprint, total, strategy)
+        self.feeder.note_plan(self.train_state.stateful.values(), total, planned_steps)
+        self._resume(fingerprint, planned_steps, strategy)
         # After a resume with another global batch size, the same data takes more or fewer steps.
-        if context.heartbeat is not None and total is not None:
-            context.heartbeat.set_total(total + self.feeder.added_steps)
+        if context.heartbeat is not None and planned_steps is not None:
+            context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
         context = self.context

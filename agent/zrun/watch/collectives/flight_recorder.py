@@ -11,10 +11,11 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _TOO_LARGE: Final = 32 << 20
-_DUMP_FUNCTIONS: Final = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+_GENERIC_DUMP: Final = "_dump_fr_trace_json"
+_DUMP_FUNCTIONS: Final = (_GENERIC_DUMP, "_dump_nccl_trace_json")
 """gloo and NCCL record into separate buffers. torch 2.6 has only NCCL's, and a CPU build never has that one."""
 _NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
-"""With torch's new NCCL backend, the first function takes the name of a backend, each of which has its own buffer."""
+"""The further buffers of torch's new NCCL backend, which _GENERIC_DUMP returns if it is given their names."""
 
 
 class FlightDump:
@@ -60,8 +61,8 @@ def _dump() -> dict[str, Any]:
     """Return all buffers, merged into one dump in torch's format."""
     module = sys.modules.get("torch._C._distributed_c10d")
     texts = [getattr(module, name)() for name in _DUMP_FUNCTIONS if hasattr(module, name)]
-    with contextlib.suppress(AttributeError, TypeError):
-        texts += [getattr(module, _DUMP_FUNCTIONS[0])(backend=name) for name in _NCCL2_BUFFERS]
+    with contextlib.suppress(AttributeError, TypeError):  # an older torch lacks the function or its argument
+        texts += [getattr(module, _GENERIC_DUMP)(backend=name) for name in _NCCL2_BUFFERS]
 
     if not texts:
         return {"entries": [], "unavailable": "this torch build has no flight recorder"}

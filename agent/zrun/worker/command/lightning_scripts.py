@@ -24,7 +24,7 @@ from zrun.worker.startup.script_imports import imports_package
 _PACKAGES: Final = ("lightning", "lightning_fabric", "pytorch_lightning")
 _OWN_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")
 """Lightning's own commands. `fabric run` calls torchrun, and zrun takes over there."""
-_OF_A_CLUSTER: Final = ("RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
+_RANK_VARIABLES: Final = ("RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
 _INTERACTIVE_JOBS: Final = ("bash", "interactive")
 """In any other Slurm job with tasks, Lightning leaves the start of its processes to Slurm."""
 
@@ -55,8 +55,9 @@ def is_job(words: list[str]) -> bool:
 def _is_part_of_cluster(context: CommandContext) -> bool:
     """Whether this may be one of several copies of the program, which Slurm, zrun or another launcher has started."""
     has_tasks = bool(env.get("SLURM_NTASKS")) and env.get("SLURM_JOB_NAME") not in _INTERACTIVE_JOBS
-    is_elsewhere = context.nodes is not None or context.is_spare_copy or env.get("SLURM_STEP_ID") != context.slurm_step
-    return has_tasks or is_elsewhere or bool(env.select(_OF_A_CLUSTER))
+    command_has_copies = context.nodes is not None or context.is_spare_copy  # on other nodes, or on this one
+    is_below_srun = env.get("SLURM_STEP_ID") != context.slurm_step
+    return has_tasks or command_has_copies or is_below_srun or bool(env.select(_RANK_VARIABLES))
 
 
 def _is_plain_stage(host: int) -> bool:

@@ -117,7 +117,7 @@ class NodeOrders:
     """The last order sent runs an attempt under a lease."""
     obeyed: int = 0
     """The serial of the order that the agent has applied, according to its newest report."""
-    met: bool = False
+    has_reported: bool = False
     """Whether this incarnation has reported to this process. Until then, `boot` may be an outdated one."""
 
 
@@ -152,7 +152,7 @@ class OrderBook:
         incarnation, and must not erase the orders of the jobs running there now.
         """
         desired = self.nodes.get(node)
-        if desired is not None and desired.met and desired.boot != boot:
+        if desired is not None and desired.has_reported and desired.boot != boot:
             return False
         if desired is None or desired.boot != boot:
             desired = self.nodes[node] = NodeOrders(boot)
@@ -185,9 +185,9 @@ class OrderBook:
         if desired is None or desired.boot != boot:
             desired = self.nodes[node] = NodeOrders(boot)
         desired.obeyed = obeyed
-        if not desired.met or obeyed > desired.serial:
+        if not desired.has_reported or obeyed > desired.serial:
             # The agent follows an order from a previous or overlapping coordinator; ours must be newer.
-            desired.met = True
+            desired.has_reported = True
             desired.serial = max(desired.serial, obeyed)
             if desired.jobs:
                 desired.serial += 1

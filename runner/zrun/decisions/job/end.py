@@ -167,11 +167,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     for node in decision.exclude:
         exclude(context, node, f"incident {incident.number} ({incident.fault})")
 
-    job.step_before_lifted = step_before_lifted(job, decision.lift)
-    for batch in decision.lift:
-        job.quarantined.remove(batch)
-        job.quarantine_lifted.append(batch)
-        context.record("quarantine-lifted", batch=batch)
+    _lift_quarantine(context, decision.lift)
     if decision.quarantine and verdict.failure is not None:
         _quarantine_data(context, attempt, incident, decision.quarantine)
 
@@ -194,6 +190,17 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     context.transition(Stage.RETRYING, f"{incident.headline}: {decision.reason}")
     # This does nothing unless several nodes have hung without an explanation.
     request_node_check(context, attempt, incident)
+
+
+def _lift_quarantine(context: EventContext, batches: tuple[str, ...]) -> None:
+    """Take back batches that were left out as bad data, because the error has come again without them."""
+    job = context.job
+    # If a framework has skipped step 50 in vain, the resume goes back to step 49, so that it trains on that data.
+    job.step_before_lifted = step_before_lifted(job, batches)
+    for batch in batches:
+        job.quarantined.remove(batch)
+        job.quarantine_lifted.append(batch)
+        context.record("quarantine-lifted", batch=batch)
 
 
 def _quarantine_data(

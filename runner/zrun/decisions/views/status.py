@@ -59,7 +59,7 @@ from zrun.decisions.views.schema import (
 )
 from zrun.decisions.views.standstill import ADVANCING, Standstill, seconds_since
 from zrun.decisions.views.time import time_view
-from zrun.spec.job import Checkpoint
+from zrun.spec.job import Checkpoint, JobSpec
 from zrun.wire.report import HeldMemory, Vitals
 from zrun.wire.usage import NodeUsage
 
@@ -347,25 +347,23 @@ def fatal_incident(job: Job) -> int | None:
 def next_step(job: Job) -> str | None:
     """Return what the user should do next, or None if that is a plain `zrun resume`.
 
-    The advice for the failure comes first, followed by how to continue a job that has ended without success:
+    The advice for the failure comes first, followed by how to continue a job that has ended without success.
 
-        it was only observed, without a checkpoint    continue as without zrun
-        its last restart ignored the script's save    say how the script resumes, unless there is other advice
-        it comes from a job file                      `zrun resume JOB`
-        it was typed as a command (`spec.torchrun`)   give the same command again
-
-    That command needs `--resume=JOB`, unless the job was preempted, or has failed before any step or save.
-    `for_torchrun_form` rewrites a hint's `zrun resume` into that form.
+    Hints are written for a job file, and so say `zrun resume JOB`. A job that was typed as a command has
+    `spec.torchrun`, and is continued by repeating that command. `for_torchrun_form` rewrites a hint accordingly.
     """
     hint = _failure_hint(job)
     if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
         return hint
+    # zrun has only observed the job, and has nothing to resume from. So the user continues as without zrun.
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
         return OBSERVED
 
     says_how_to_continue = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
     if hint and not says_how_to_continue and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
+
+    # If the last restart has ignored the script's save, a plain resume would start over too.
     point = find_resume_point(job)
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
         hint = _TELL_HOW.format(setting="restart.args" if job.spec.torchrun is None else "--restart-args", job=job.job)
@@ -373,19 +371,30 @@ def next_step(job: Job) -> str | None:
 
     if job.spec.torchrun is None:
         return hint
-    # A job in the torchrun form is continued by giving its command again.
     if job.state is JobState.PREEMPTED and not job.spec.observe:
-        if point is not None and point.source is ResumeKind.START:
-            return f"{same_command(job.spec.nodes_max)}; the job will {describe_point(point)}"
-        began_with_fresh = job.attempts[0].fresh if job.attempts else job.fresh
-        return repeat_command(
-            None, job.spec.nodes_max, ", without --fresh" if began_with_fresh else " (--fresh starts over)"
-        )
-
-    has_save = job.checkpoints or job.script_save or job.spec.checkpoint.dir != Checkpoint().dir  # may predate this run
-    if job.state is JobState.FAILED and not (hint or has_save or any(attempt.reached for attempt in job.attempts)):
+        return _advise_preempted_command(job, job.spec)
+    if job.state is JobState.FAILED and not hint and not _may_have_progress(job, job.spec):
         return f"fix the cause, then {same_command(job.spec.nodes_max)}"
     return for_torchrun_form(hint or "zrun resume", job.job, job.spec.nodes_max)
+
+
+def _advise_preempted_command(job: Job, spec: JobSpec) -> str:
+    """Advise repeating the command. After a preemption, it resumes without `--resume=JOB`."""
+    point = find_resume_point(job)
+    if point is not None and point.source is ResumeKind.START:
+        return f"{same_command(spec.nodes_max)}; the job will {describe_point(point)}"
+
+    began_with_fresh = job.attempts[0].fresh if job.attempts else job.fresh
+    remark = ", without --fresh" if began_with_fresh else " (--fresh starts over)"
+    return repeat_command(None, spec.nodes_max, remark)
+
+
+def _may_have_progress(job: Job, spec: JobSpec) -> bool:
+    """Whether the job has completed a step, or may have a save to resume from."""
+    has_own_directory = spec.checkpoint.dir != Checkpoint().dir  # it may hold saves from before this run
+    if job.checkpoints or job.script_save or has_own_directory:
+        return True
+    return any(attempt.reached for attempt in job.attempts)
 
 
 def _failure_hint(job: Job) -> str | None:
@@ -502,10 +511,10 @@ def _usage(usage: NodeUsage) -> UsageStatus:
     return cast("UsageStatus", {**asdict(usage), "ranks": [asdict(rank) for rank in usage.ranks]})
 
 
-def node_state(member: Member | None, now: LiveNode | None) -> str:
+def node_state(member: Member | None, report: LiveNode | None) -> str:
     if member is not None and member.silent:
         return "silent"
-    if (member is not None and member.gone) or (now is not None and not now.connected):
+    if (member is not None and member.gone) or (report is not None and not report.connected):
         return "gone"
     if member is not None and member.leaving_in_s is not None:
         return "leaving"
