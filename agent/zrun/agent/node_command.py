@@ -56,8 +56,9 @@ class NodeCommand:
     def is_for(self, config: JobConfig) -> bool:
         """Whether `config` is still the job that this node's command has joined.
 
-        It is not if a new first node has begun another run, or continues this run in a new run directory. The latter
-        shows in another count of `earlier_attempts` than the first config had.
+        It is not if a new first node has begun another run, or continues this run in a new run directory. In the latter
+        case the job's id is the same. But `earlier_attempts`, which counts the attempts made in a run directory that is
+        gone, then differs from that in the first config that this agent has seen.
         """
         earlier = (config.spec.get("torchrun") or {}).get("earlier_attempts", 0)
         if self._earlier_attempts is None:

@@ -61,6 +61,7 @@ class _TitanHooks:
         return rank.rank == 0
 
     def _log(self, *args: Any, **_: Any) -> None:
+        """Observe `MetricsProcessor.log`, to which torchtitan passes the step and its figures by position."""
         step = args[0]
         self._values.log(step, {"loss": args[1], "grad_norm": args[3]}, source=self._rank.rank)
 

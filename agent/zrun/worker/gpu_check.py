@@ -102,6 +102,7 @@ def _train_in_session(training: CheckTraining, faults: list[str]) -> dict[str, A
 
     with Session(model=training.model, optimizer=training.optimizer) as run:
         observations = training.run(run.steps(total=STEPS), before_step)
+    # "overlapped" counts the snapshot copies that ran alongside the training and then matched their checksums.
     return observations | {"overlapped": SideCopy.verified if is_on("snapshot-overlap") else 0}
 
 

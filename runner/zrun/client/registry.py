@@ -31,7 +31,7 @@ class RunEntry:
     started: float
     coordinator: str = ""
     host: str = ""
-    """For a launch, the id of the job that ran the command above it."""
+    """If zrun has taken over this launch from a command that is itself a job, that job's id. It is not a host name."""
 
     @property
     def folder(self) -> Path:

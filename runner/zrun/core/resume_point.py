@@ -22,10 +22,13 @@ class Obstacle(StrEnum):
     NO_KNOWN_WAY = "no-known-way"
     """The script has a checkpoint, and may load it by itself. zrun cannot make it do so."""
     IGNORED = "ignored"
+    """The last restart did not read the script's checkpoint."""
     NOT_ACCEPTED = "not-accepted"
     """The script trains with none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
     OBSERVED = "observed"
+    """The job runs with --observe, which restores nothing."""
     NEVER = "never"
+    """The job sets `checkpoint.resume: never`."""
 
 
 class SavedWork(StrEnum):

@@ -14,10 +14,11 @@ from typing import Final
 MAX_PAUSE_S: Final = 35.0
 """An agent that is unresponsive for this long counts as dead. It leaves a margin after a pause of 30 s."""
 STALLED: Final = 0.15
-"""The agent is stalled after this fraction of a lease without a message. The next two are fractions too."""
+"""The agent counts as stalled after this fraction of a lease without a message."""
 RENEW: Final = 0.2
+"""The fraction of a lease after which the shim asks for a renewal, or asks again."""
 EXPIRE: Final = 0.9
-"""The rest of the lease is reserved for killing the ranks."""
+"""The fraction of a lease after which the ranks are killed. The rest is reserved for doing that."""
 
 
 class LeaseGuard:
@@ -28,12 +29,14 @@ class LeaseGuard:
         self._agent_seen = now
         self._began = self._requested = -math.inf
         self._resumed: float | None = None
-        """When a stall ended, until the agent has renewed the lease. Its own clock has skipped the stall."""
+        """When the agent came back from a stall. It is None again once the agent has renewed the lease itself."""
 
     def agent_seen(self, now: float, began: float) -> None:
         """Record a message from the agent, whose latest lease began at `began`."""
         if self._is_stalled(now):
             self._resumed = now
+        # The agent's clock leaves out its stall, so it may overestimate what is left of a lease from before. The shim
+        # therefore stays responsible until the agent has a lease that began after the stall.
         if self._resumed is not None and began >= self._resumed:
             self._resumed = None
         self._agent_seen = now
@@ -55,7 +58,7 @@ class LeaseGuard:
         return due
 
     def exceeded_s(self, now: float) -> float:
-        """Return the limit that has run out, so that the ranks must be killed, or 0."""
+        """Return 0 while the ranks may run. Once they must be killed, return the length of the limit that ran out."""
         if now - self._agent_seen >= (longest_s := max(MAX_PAUSE_S, self.lease_s)):
             return longest_s
         return self.lease_s if self.is_active(now) and now - self._began >= EXPIRE * self.lease_s else 0.0

@@ -65,6 +65,7 @@ def build_empty_model(config: dict[str, Any]) -> Any:
 
     model_class = getattr(transformers, class_name)
     with torch.device("meta"):
+        # The round trip gives Transformers a copy of the config, as it would read it from config.json.
         return model_class(model_class.config_class.from_dict(json.loads(json.dumps(config))))
 
 

@@ -1,8 +1,10 @@
 """Records what a resume from a checkpoint of the script or its framework has to bring back.
 
-That record, the *reference*, has a *digest* (a few sampled values of each weight) and a sample of the optimizers. It is
-written at the save, and completed when training continues. So hooks that change the weights in between are no false
-alarm, and a save of the wrong weights, such as averaged ones, is noticed.
+That record, the *reference*, has a *digest* (a few sampled values of each weight) and a sample of the optimizers.
+
+A script may swap in averaged weights, save them, and swap the trained ones back. So a reference is written twice: at
+the save, and again when training continues, with the weights that have changed in between. If the job fails before the
+second write, a resume compares its weights only if the reference is `reliable`, which means that no swap was suspected.
 """
 
 import time
@@ -20,7 +22,7 @@ from zrun.watch.rank.context import RankContext
 
 _FREE_S: Final = 2.0
 _MAX_SHARE: Final = 0.01
-"""A script that saves in every step gets digests only while they cost `_FREE_S` and this share of its CPU time."""
+"""A script may save in every step. Digests pause while their cost exceeds `_FREE_S` plus this share of CPU time."""
 
 
 class UnfinishedSave(NamedTuple):
@@ -42,16 +44,22 @@ class ReferenceRecorder:
         self._spent_s = 0.0
 
     def record(self, references: References, save: SaveId, kept: Iterable[SaveId]) -> bool:
-        """Return whether this has begun a new reference. Those of other saves than the `kept` are then deleted."""
+        """Record the weights as a file of `save` is written, and return whether this has begun a new reference.
+
+        If it has, the references of all other saves are deleted, except those in `kept`.
+        """
         is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
+        # Under DDP, all ranks have the same weights, so rank 0's reference is enough.
         if is_too_costly or self._weights.is_copy_of_rank_zero():
             return False
 
         digest = self._digest()
         if self.open_save is not None and self.open_save.save == save:
+            # This is a further file of the same save. If the weights have changed since the first file, the files hold
+            # different weights, and it is unknown which of them a resume will load.
             reference = self.open_save.reference
             if reference.reliable and digests.compare(reference.saved, digest).different:
-                reference.reliable = False  # its files hold different weights, such as averaged ones
+                reference.reliable = False
                 references.write(save, reference)
             return False
         if not digest:
@@ -70,11 +78,13 @@ class ReferenceRecorder:
         optimizer = self._sample_optimizers()
         references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
 
-        # The checkpoint lacks the trained weights, so store them whole, for a resume to repair its own with.
+        # If weights have changed, the checkpoint lacks those that training continues from. Store them in full, so that
+        # a resume can copy them into its model. That needs the parameters' names, which a plain loop does not provide.
         if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
             previous_phase = self._rank.phase()
             self._rank.enter_phase(Phase.SAVE)
-            try:  # the digest may have missed changes of other tensors
+            try:
+                # Store all trained tensors, because the digest only samples them, and may have missed a change.
                 references.write_correction(save, self._weights.trained())
             finally:
                 self._rank.enter_phase(*previous_phase)

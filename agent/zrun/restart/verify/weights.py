@@ -28,9 +28,12 @@ class Weights:
 
     def __init__(self, rank: RankContext) -> None:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        """The optimizers that have stepped, with the number of each one's newest call."""
+        """The optimizers that have stepped, each with the number of its latest step() among the calls of all."""
         self.round_began = 0
-        """The call with which the present round of optimizers began. If A, B and A make the calls 7 to 9, it is 7."""
+        """The previous call of the optimizer that has stepped last. Those that have stepped since are still in use.
+
+        If the optimizers A, B and A make the calls 7 to 9, it is 7.
+        """
         self._rank = rank
         self._model: Callable[[], Any] | None = None
 

@@ -5,8 +5,7 @@ has only its class and path, because its attributes are saved under that path. I
 it is built from these, without calling its constructor.
 
 A *reading* of a clock, as after `self.start = time.time()`, means nothing to another process, so it is saved relative
-to the present. An *owner* is an object that is saved attribute by attribute, and the `survey` lists the owners by path.
-A *root*, such as the trainer, is an owner with no `holder`.
+to the present.
 """
 
 import sys
@@ -53,7 +52,11 @@ class _Readings(Enum):
 
 
 class Packer:
-    """Packs one attribute. `judge` recognizes clock readings, and is None if they must be kept as they are."""
+    """Packs one attribute.
+
+    `survey` lists the *owners*: the script's objects that are saved attribute by attribute. `judge` recognizes clock
+    readings, and is None if they must be kept as they are.
+    """
 
     def __init__(self, survey: AttributeSurvey, attribute: Found, judge: Clocks | None) -> None:
         self._survey = survey
@@ -62,6 +65,7 @@ class Packer:
 
     def pack(self) -> Any:
         """Return the value with stand-ins. It shares tensors with the original."""
+        # The holders are the objects on the way to the attribute. In `self.history[3].time`, one of them is a list.
         is_history = any(isinstance(holder.value, (list, deque)) for holder in self._attribute.holders())
         readings = _Readings.UNCHANGED if is_history else _Readings.START_OVER
         return self._pack(self._attribute.value, self._attribute.path, readings)
@@ -93,13 +97,14 @@ class Packer:
         if factory not in _PLAIN_FACTORIES:
             factory_name = [factory.__module__, factory.__qualname__] if isinstance(factory, type) else None
             return {_DEFAULTS: [factory_name, items]}
+        # Copying keeps the dict's class, and a defaultdict's factory.
         packed = copy(value)
         packed.clear()
         packed.update(items)
         return packed
 
     def _pack_reading(self, value: Any, path: str, *, in_sequence: bool) -> Any:
-        """A single reading starts over in the new process. A series of them keeps its distances."""
+        """Return a stand-in if the value is a clock's reading, and otherwise the value itself."""
         if self._judge is None:
             return value
         clock = self._judge.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
@@ -126,7 +131,10 @@ class Unpacker:
         """The ids of the live tensors that have been filled. Two attributes may start out sharing one tensor."""
 
     def merged(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
-        """Return a copy of `saved`, made in `live`. `is_reading` recognizes the new process's clock readings."""
+        """Return the restored value: `live` itself, filled from `saved`, if that is possible, and else a new one.
+
+        `is_reading` recognizes the new process's clock readings.
+        """
         if saved is live:
             return live
 
@@ -255,6 +263,7 @@ def find_class(module: str, name: str) -> type | None:
     classes: list[type] = [object]
     for kind in classes:  # grows during the iteration
         subclasses: list[type] = type.__subclasses__(kind)
+        # A class with several bases is added only once, under its main one.
         classes += [subclass for subclass in subclasses if subclass.__base__ is kind]
     for kind in reversed(classes):
         if (kind.__qualname__, kind.__module__) == (name, module):

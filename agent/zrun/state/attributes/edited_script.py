@@ -1,8 +1,7 @@
 """Fits saved attributes to a script that was edited before the resume, and warns of edits that have no effect.
 
 If the user changes `self.weight = 0.1` to 0.2, a restore could silently bring 0.1 back. So each saved record has an
-*outline*, a short description of the value that the set-up had made, to compare with that of the new set-up. A record
-has a plain value under the key "tensors".
+*outline*, a short description of the value that the set-up had made, to compare with that of the new set-up.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,42 +18,58 @@ _ADVICE: Final = "To use the script's value, resume with --set checkpoint.transi
 
 
 class EditedScript:
-    """Follows one resume. `outlines` describes, by path, the values that this process's set-up has made."""
+    """Collects the edits that one resume undoes. `outlines` describes, by path, what this process's set-up has made.
+
+    There are two ways to find them, and `warn` reports both:
+
+    - `fitted` compares the old and new outlines, and so can name an edit, such as "starts as 0.2 now, not as 0.1".
+    - `before_replacing` also covers what outlines miss, such as a tensor's values. It can only suspect an edit, because
+      the script's source has changed and the restore overwrites the attribute.
+    """
 
     def __init__(self, outlines: Mapping[str, Any]) -> None:
         self._outlines = outlines
         self._overridden: dict[str, list[str]] = {}
         """By path, descriptions of the script's edits that the saved value has overridden."""
         self._replaced: set[str] = set()
-        """The script's attributes whose value the restore has changed, if the script was edited."""
+        """The paths at which the restore may have overwritten an edit."""
         self._examined: set[str] = set()
+        """The paths whose outline `before_replacing` has compared already."""
 
     def fitted(
         self, path: str, record: Mapping[str, Any], saved: Any, get_live: Callable[[], Any], *, is_state_dict: bool
     ) -> Any:
-        """Return the saved value, adapted to an edit of the script."""
-        old = record.get("outline")
-        new = self._outlines.get(path)
-        if old is None or new is None or old == new:
+        """Return the value to restore. That is `saved`, with those of the script's edits that can be kept.
+
+        For example, an edited number is kept if training had never changed it, unless it is part of a state_dict().
+        """
+        old_outline = record.get("outline")
+        new_outline = self._outlines.get(path)
+        if old_outline is None or new_outline is None or old_outline == new_outline:
             return saved
         merge = edits.Merge(is_state_dict=is_state_dict)
-        fitted = merge.merged(path, saved, old, new, get_live())
+        fitted = merge.merged(path, saved, old_outline, new_outline, get_live())
         self._overridden[path] = merge.overridden
         return fitted
 
     def before_replacing(self, path: str, record: Mapping[str, Any], live: Any) -> None:
-        """Note for the warning if `live` may come from an edit, by the set-up or by a callback."""
+        """Note whether the `live` value, which the restore is about to overwrite, may come from an edit.
+
+        It is called only if the script's source has changed.
+        """
+        # Despite its name, "tensors" holds any ordinary value. Other records hold a state, such as a state_dict().
         is_value = "tensors" in record
+        # An equal value loses nothing, and a clock's reading differs in every process, even without an edit.
         if is_value and (is_clock(record["tensors"]) or are_equal(live, record["tensors"])):
             return
 
-        # The restore runs again after each callback, so `live` may come from the restore itself. Only of a scalar is it
-        # certain that it differs because a callback has set it since.
+        # The restore runs again after each of the framework's callbacks. From the second time on, `live` may be what
+        # the restore itself has put there. So look again only at a scalar: if that differs, a callback has set it.
         if path in self._examined and not (is_value and type(live) in SCALARS):
             return
         self._examined.add(path)
 
-        # The outline of a number is complete, and rules an edit out. That of a tensor has only its shape.
+        # An unchanged outline rules an edit out only if it is complete, as a number's is. A tensor's has no values.
         outline = edits.outline(live) if is_value else self._outlines.get(path)
         is_as_before = outline is not None and outline == record.get("outline") and edits.is_complete(outline)
         if not is_as_before:

@@ -93,7 +93,7 @@ def _holders(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str) -> d
         return sorted(rank for number in numbers for rank in groups[number][1])
 
     # These strategies spread one optimizer's state over the ranks. After a change of strategy, any rank may need any
-    # of it, so no holders are recorded for the optimizer's keys.
+    # of it, so no holders are recorded for the optimizer's keys. An unknown strategy ("") may be one of them.
     partitioned = ("optimizer", f"{placement.PREFIX}optimizer") if strategy in ("zero1", "fsdp1", "") else ()
     return {
         key: ranks_of(*numbers)

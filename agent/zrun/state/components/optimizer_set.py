@@ -1,6 +1,8 @@
 """Saves and loads all optimizers of a training, with those nested in a wrapper such as SAM.
 
-`with_nested` names the latter like `optimizer/inner:base`. Three things are saved:
+`with_nested` lists them all, outermost first, and names a nested one like `optimizer/inner:base`.
+
+Three things are saved:
 
     master weights   tensors that only a nested optimizer holds, such as float32 copies of 16-bit parameters
     the state        `optimizer.state` and the groups, by parameter name
@@ -42,12 +44,15 @@ class OptimizerSet:
         """Add the tensors to `shards` and the rest to `values`. Return the reasons why any state is missing."""
         tensors = self._master_weights()
         shards += [make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items()]
-        for optimizer in self.states():
-            optimizer.save(shards, values)
-            tensors |= optimizer.tensors
+        for saver in self.states():
+            saver.save(shards, values)
+            tensors |= saver.tensors
+
+        # A custom state may contain tensors that are saved already. It looks them up by their location in memory, and
+        # stores only their names.
         custom = self.custom_states().values()
-        saved_by_name = by_location(tensors | self.parameters) if custom else {}
-        return [reason for state in custom for reason in state.save(saved_by_name, shards, values)]
+        names_by_location = by_location(tensors | self.parameters) if custom else {}
+        return [reason for state in custom for reason in state.save(names_by_location, shards, values)]
 
     def load(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         """Load in place, except the optimizers and parameters in `skip`."""
@@ -55,17 +60,19 @@ class OptimizerSet:
         for name, tensor in tensors.items():
             if source.has(name) and _outermost(name) not in skip:
                 source.fill(make_shard(name, tensor, Replication.OWN))
-        for optimizer in self.states():
+        for saver in self.states():
             # Older checkpoints have no inner optimizers.
-            if _outermost(optimizer.name) not in skip and optimizer.name in source.values:
-                optimizer.load(source, skip)
-                tensors |= optimizer.tensors
+            if _outermost(saver.name) not in skip and saver.name in source.values:
+                saver.load(source, skip)
+                tensors |= saver.tensors
 
         # An optimizer's state_dict() refers to parameters by position, so it fits only if none of them changed.
         if skip.isdisjoint(self.parameters):
+            # Nested optimizers are loaded before the wrappers around them.
             for name, state in reversed(self.custom_states().items()):
                 # A paged optimizer's load_state_dict() would copy all of its state to the device.
                 if _outermost(name) not in skip and not is_paged(with_nested(self.optimizers)[name]):
+                    # load_state_dict() replaces `state` and `param_groups`, which wrappers share. This puts them back.
                     with same_containers(with_nested(self.optimizers).values()):
                         state.load(source, tensors | self.parameters)
 
@@ -87,13 +94,13 @@ class OptimizerSet:
         for name, optimizer in with_nested(self.optimizers).items():
             if name in self.optimizers or not any(_shares_state(optimizer, state.optimizer) for state in states):
                 initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
-                groups = self.engines.partitions(optimizer)
+                partitions = self.engines.partitions(optimizer)
                 weights = self.engines.weights
-                if groups is None:
+                if partitions is None:
                     state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
                 else:
                     state = PartitionedOptimizerState(
-                        name, optimizer, parameters, copies, initial_groups, groups=groups, weights=weights
+                        name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=weights
                     )
                 states.append(state)
         return states
@@ -107,6 +114,8 @@ class OptimizerSet:
         }
 
     def _master_weights(self) -> dict[str, torch.Tensor]:
+        """Return the tensors that nested optimizers update, and that belong to neither a model nor an engine."""
+        # `engines.weights` has the engines' shards of parameters, by the ids of their tensors.
         known = {id(parameter) for parameter in self.parameters.values()} | self.engines.weights.keys()
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():

@@ -127,9 +127,11 @@ class DistributedStream(IterableDataset[StreamShare]):
 class _Lookahead:
     """Reads an epoch from `position`, one sample ahead, to detect the end early.
 
-    An error during read-ahead is deferred, so that it is attributed to the batch of that sample. If possible, the
-    preceding sample is read first and dropped. Otherwise a stream that seeks by reading would consume the random
-    numbers meant for its first sample.
+    An error during read-ahead is deferred, so that it is attributed to the batch of that sample.
+
+    The generators are seeded before each sample. A stream may reach sample 96 by reading 0 to 95 in its first `next`,
+    which would use up the random numbers meant for 96. So the stream is opened at 95, and that sample is dropped. This
+    is not done after a quarantined batch, whose samples must not be read.
     """
 
     def __init__(self, dataset: Any, seed: int, epoch: int, position: int, *, previous_is_readable: bool) -> None:

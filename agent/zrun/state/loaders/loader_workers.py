@@ -6,16 +6,9 @@ between two passes, such as an evaluation's. Neither knows a framework.
 Persistent workers matter even if they draw no random numbers: only a loader's first pass takes their seed from the
 rank's generator, so workers that were running must be running again before the rank's generators are restored.
 
-A *pass* is one iteration over a loader. A *mark* has the states of all workers' generators at one point. The
-marks come from the process's *follower* (worker_pools.py), which collects what workers report with each batch. It has a
-`Followed` record for each loader, and a *pool* for each set of worker processes. A loader's saved state has:
-
-    dataset, ranks, workers    the dataset's class, the world size and num_workers
-    drawn                      the names of the generators that the workers have used; None if none has reported
-    seeded                     zrun seeds each batch, so the workers' generators do not matter
-    running                    a resume must have persistent workers running before the epoch begins
-    origin                     the mark with which those workers begin the epoch
-    position, inside           a batch inside the epoch, and the mark before it
+A *pass* is one iteration over a loader, and a *pool* is one set of worker processes. Workers report their generators'
+states with each batch. The process's *follower* (worker_pools.py) collects these reports, and has a `Followed` record
+for each loader. A *mark* has the states of all workers at one point.
 """
 
 # ruff: noqa: SLF001 - torch's loader has no public name for its persistent iterator
@@ -40,16 +33,22 @@ def undescribed(*, running: bool) -> dict[str, Any]:
 
 def base_of(loader: Any) -> Any:
     """Return the DataLoader inside any wrappers, or None."""
+    # `layers` is empty unless the object is a loader, or wraps exactly one.
     base = passes.unwrap(loader) if passes.layers(loader) else None
-    is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)  # a subclass may skip that
+    # A subclass may never have called DataLoader.__init__, which sets this attribute.
+    is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)
     return base if is_initialized else None
 
 
 class TrainingWorkers:
     """The workers of one DataLoader, through the epochs of a training. Create it before the loader's first pass.
 
-    A state has two marks. `origin` is what persistent workers took into the epoch, or will take into the next. It is
-    enough for a resume that reads the epoch again. `inside` lets a resume skip to one batch of the epoch.
+    A state that is saved before batch 40 of an epoch has up to two marks:
+
+        "origin"    persistent workers as they began the epoch, for a resume that reads batches 0 to 39 again
+        "inside"    the workers just before batch 40 (the "position"), for a resume that skips those batches
+
+    The methods are called in this order:
 
         saving      begin_epoch, [reads], state_dict, end_epoch
         resuming    restore, begin_epoch, plan, [reads], end_plan
@@ -61,6 +60,7 @@ class TrainingWorkers:
         self._followed = None if follower is None else follower.follow(loader)
         self._in_epoch = False
         self._loaded_plan: SkipPlan | None = None
+        """The restored "position" and "inside" mark, from `restore` until `plan`."""
 
     def begin_epoch(self) -> None:
         """Call before the epoch's iterator is created."""
@@ -82,10 +82,13 @@ class TrainingWorkers:
         # Take in the workers' latest reports, which updates `followed`.
         first_pass.pool.collect()
         state = _facts(self.loader, followed)
-        # A pass has an origin only if persistent workers were running before it.
+        # A pass has an origin only if persistent workers were running before it. A resume must then start them too.
+        # A pool has `failed` if a worker has reported that its generators cannot be restored.
         if first_pass.origin is not None:
             state["running"] = True
             state["origin"] = None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.drawn)
+
+        # Batches are skipped by their indices, which a stream lacks. Nor may the workers have begun another pass since.
         if first_pass.pool.current is first_pass and not first_pass.pool.stream:
             state["position"] = position
             state["inside"] = pack_mark(first_pass.before(position), followed.drawn)
@@ -107,7 +110,10 @@ class TrainingWorkers:
             self._loaded_plan = SkipPlan(saved["position"], unpack_mark(saved["inside"]))
 
     def plan(self, position: int) -> bool:
-        """Return whether the workers' states before that batch are known. If so, a pass that starts there gets them."""
+        """Prepare the next pass to start at batch `position`, with the workers' generators as they were saved there.
+
+        Return False if the restored state has no mark for that batch.
+        """
         plan = self._loaded_plan
         self._loaded_plan = None
         if self._followed is None or plan is None or plan.position != position:
@@ -116,6 +122,7 @@ class TrainingWorkers:
         return True
 
     def end_plan(self) -> None:
+        """Discard an unused plan, so that it does not apply to a later pass."""
         self._loaded_plan = None
         if self._followed is not None:
             self._followed.next_pass.plan = None
@@ -183,17 +190,22 @@ class OtherLoaders:
 
 
 def _facts(loader: Any, followed: Followed | None) -> dict[str, Any]:
+    """Return the part of a saved state that has no marks."""
     return {
         "dataset": type(loader.dataset).__name__,
         "ranks": current_rank().world_size,
         "workers": loader.num_workers,
+        # The names of the generators that the workers have used, or None if no worker has reported yet.
         "drawn": sorted(followed.drawn) if followed is not None and followed.reported else None,
+        # Whether zrun seeds each batch, so that the workers' generators do not matter.
         "seeded": followed is not None and followed.seeded,
+        # Whether a resume must start persistent workers before the next pass. The callers set this.
         "running": False,
     }
 
 
 def _between_passes(loader: Any) -> dict[str, Any]:
+    """Return the state of a loader that is not being read. Its "origin" is the mark with which the next pass begins."""
     follower = get_follower() if loader.num_workers else None
     followed = None if follower is None else follower.follow(loader)
     pool = None if follower is None else follower.pool_of(loader._iterator)
@@ -251,6 +263,8 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
 
 
 def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
+    """Report a change of num_workers, unless it is known not to affect the data."""
+    # None means that it is unknown whether the workers draw random numbers. Only an empty list rules that out.
     may_draw = saved["drawn"] != [] and not saved["seeded"]
     if may_draw or isinstance(loader.dataset, IterableDataset):
         current_rank().report_risk(

@@ -17,23 +17,33 @@ from zrun.state.tensors.values import encode
 
 @dataclass(frozen=True, slots=True)
 class PoolMark:
-    """The workers of a pool at one point in their requests."""
+    """What it takes to return the workers' generators to one point in the data.
+
+    A restored worker sets its generators to its `states`, and then loads and drops its `pending` requests. Those draw
+    the random numbers that the original worker had drawn between reporting its states and that point.
+    """
 
     seed: int
     """torch's base seed, which `get_worker_info()` shows."""
     states: list[States | None]
-    """For each worker. None if it had not answered yet."""
+    """For each worker, its generators' states by name, or None if it had not reported any yet."""
     probe: list[Any]
-    """At most one request, which a restored worker loads and drops if a generator exists only after a first load."""
+    """A list of at most one request.
+
+    A dataset may create a generator only when it loads its first sample. A restored worker then loads and drops this
+    request first, so that the generator exists and can be set.
+    """
     pending: list[list[Any]]
-    """For each worker, the requests between its states and that point."""
+    """For each worker, the requests that it had yet to load when it reported its states."""
 
 
 def pack_mark(mark: PoolMark | None, drawn: set[str]) -> dict[str, Any] | None:
     """Return a mark as one tensor and plain values, or None if a checkpoint cannot hold its pending requests.
 
-    "words" joins the bytes of all generators' states, and "workers" lists [name, byte count, other values] for each.
     `drawn` names the generators that the workers have used.
+
+    A generator's state consists of bytes (`words`) and a few other values (`rest`). The bytes of all states are joined
+    in the tensor "words". To split it again, "workers" lists [name, byte count, rest] for each worker's generators.
     """
     if mark is None or not _is_savable(mark.pending):
         return None
@@ -45,7 +55,7 @@ def pack_mark(mark: PoolMark | None, drawn: set[str]) -> dict[str, Any] | None:
         )
         words += b"".join(state.words for state in (states or {}).values())
 
-    # A dataset may create a generator only at its first read. The probe is a request that triggers this.
+    # The global generators of Python, torch and NumPy always exist, so only others can need the probe.
     may_need_probe = not drawn <= GLOBAL_NAMES
     return {
         "seed": mark.seed,

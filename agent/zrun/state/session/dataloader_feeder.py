@@ -8,15 +8,11 @@ them. A batch's *ordinal* is its number in the whole training, from 1. A *quaran
 because it has caused faults. The Resizer moves the position if the global batch has changed since the save.
 
 The Session calls `attach`, `note_plan` and, after the restore, `seek`. For each epoch it then calls `begin_epoch`,
-`upcoming` and `read` per step, and `end_epoch`. A save takes `cursor` and `sampler_state`, which has these keys:
+`upcoming` and `read` per step, and `end_epoch`. A save takes `cursor` and `sampler_state`. The base class, Feeder,
+documents these calls.
 
-    "rank"      this rank's cursor, its seeds, and the Resizer's record
-    "order"     the sampler's attributes and generators (an OrderState)
-    "origin"    only inside an epoch: the "order" and the global generators ("rng") at its start
-    "next"      only inside an epoch: the position and digest of the next batch, to check the resume
-    "streams"   the state with which a stream can seek
-
-With the setting `rng: stream`, the script's random numbers run on undisturbed. Otherwise zrun seeds each epoch.
+zrun normally seeds the global generators for each epoch. With the setting `rng: stream`, which is unrelated to streamed
+data, the script's random numbers run on undisturbed instead.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -72,11 +68,13 @@ class DataLoaderFeeder(Feeder):
 
     kind = "dataloader"
     has_epochs = repeats = True
+    """The script may use `epochs()`, and `steps()` goes on to the next epoch when one ends."""
 
     def __init__(self, context: RankContext, loader: Any) -> None:
         self._data = ScriptLoader(loader)
         super().__init__(context)
         self.source = self
+        """The object that a save asks for `cursor` and `sampler_state`."""
         self.dataset: Any = self._data.dataset
         self.sampler = self._data.sampler
         *wrappers, inner = self._data.wrapper_chain
@@ -88,6 +86,7 @@ class DataLoaderFeeder(Feeder):
         self._begun_epoch = -1
         """The last epoch that `before_step` has begun."""
         self._ordinal = 0
+        """How many batches have been read or skipped, over all epochs."""
         self._quarantined: frozenset[str] = frozenset()
         self._inherited: list[str] = []
         """The batches that were quarantined by another job, from whose checkpoint this job has started."""
@@ -104,7 +103,9 @@ class DataLoaderFeeder(Feeder):
 
         self._resizer = Resizer(context)
         self._limit: int | None = None
+        """The limit that the script has passed to `steps()`, if any."""
         self._planned_steps: int | None = None
+        """The length of the whole training, if it is known."""
         self._seeds = GlobalSeeds(0, 0, 0)
         """Represents the script's own seeding. Each epoch's seeds are derived from it."""
         self.recent_epochs: list[int] = []
@@ -119,6 +120,10 @@ class DataLoaderFeeder(Feeder):
         return self.epoch, self.batch_index
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:
+        """Bind the loader to this rank, and return the fields that a checkpoint must match. Collective.
+
+        `replica` is the rank's place among the data-parallel ranks. `epoch_loop` says that the script uses `epochs()`.
+        """
         self._epochs_end_together = self._data.is_indexed or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
@@ -171,6 +176,13 @@ class DataLoaderFeeder(Feeder):
         """Return this rank's position and order.
 
         Each rank saves its own, whereas only rank 0's cursor is saved: streams may end their epochs at different steps.
+        The state has these keys:
+
+            "rank"      this rank's cursor, its seeds, and the Resizer's record
+            "order"     the sampler's attributes and generators
+            "origin"    only inside an epoch: the "order" and the global generators ("rng") at its start
+            "next"      only inside an epoch: the position and digest of the next batch, to check the resume
+            "streams"   the state with which a stream can seek
         """
         resizer_record = self._resizer.record(self.epoch, self.batch_index)
         rank_state = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": resizer_record}}
@@ -196,6 +208,7 @@ class DataLoaderFeeder(Feeder):
         }
 
     def cursor_later(self) -> Callable[[], DataCursor]:
+        """Return a function that gives the present cursor, even after further reads."""
         return self.cursor().copy
 
     def note_plan(self, schedulers: Iterable[Any], limit: int | None, planned_steps: int | None) -> None:
@@ -239,6 +252,7 @@ class DataLoaderFeeder(Feeder):
         self._restore_loader()
 
     def _load_quarantine(self, cursor: DataCursor) -> None:
+        """Combine this job's quarantined batches with those of any other job whose checkpoint it has started from."""
         if cursor.get("job") == env.get(env.JOB):
             self._inherited = cursor.get("inherited", [])
         else:
@@ -250,6 +264,7 @@ class DataLoaderFeeder(Feeder):
         return world_size == self._ranks.world_size and replicas == self._replica.size
 
     def _begin_resizer(self) -> None:
+        """Have the Resizer compute the position, and by how many steps a new global batch moves the training's end."""
         self.added_steps = self._resizer.plan(self._batching, self._limit).shift
         self._resizer.begin([self._data.loader], self._planned_steps)
 
@@ -265,7 +280,11 @@ class DataLoaderFeeder(Feeder):
             self._saved = {}
 
     def _follow_resize(self) -> None:
-        """Go to the resizer's batch. If the order is the same, it must be drawn from the epoch's origin again."""
+        """Continue at the batch that the Resizer has computed for the new global batch.
+
+        If the samples keep their order, the epoch's origin is still needed to draw that order again. The rest of the
+        saved state refers to batches of the old size.
+        """
         self.batch_index = self._resizer.position.batches
         saved = self._saved
         if self._resizer.keeps_order and "origin" in saved:
@@ -330,6 +349,7 @@ class DataLoaderFeeder(Feeder):
             self.end_epoch(self.epoch, step)
 
     def _batch_id(self, position: int) -> BatchId:
+        """Return the id of the batch at `position` in this epoch, counted from 0."""
         digest = batch_digest(
             self._fingerprint, self._context.settings.seed, [self._replica.size, self.epoch, position]
         )
@@ -352,6 +372,7 @@ class DataLoaderFeeder(Feeder):
                 self._record_samples(step, indices)
 
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
+            # The resumed stream has another order than before, so the pass has not read up to the saved batch.
             self._expected = None
             OTHER_ORDER.report(self._context)
         elif self._expected is not None and self._expected.position <= self.batch_index:
@@ -359,6 +380,7 @@ class DataLoaderFeeder(Feeder):
             self._expected = None
             self._other_data().report(self._context)
 
+        # The pass has left out any quarantined batches before this one. Move the counters past them too.
         self._skip_quarantined(step)
         if batch is passes.END:
             if not self.batch_index:
@@ -428,6 +450,7 @@ class DataLoaderFeeder(Feeder):
         """Begin the pass of this epoch, from the saved origin if the epoch is resumed."""
         saved = self._saved
         self._saved = {}
+        # This is a flag of torchdata's StatefulDataLoader.
         if vars(self._data.base).get("_initial_iter_for_state_dict"):
             self._data.base.load_state_dict({})  # discards the iterator that an early state_dict() has created
 
@@ -447,7 +470,8 @@ class DataLoaderFeeder(Feeder):
         if not resumed:
             stream.begin()
             return stream
-        # In a loop over epochs, each batch left unread would add a step to the training.
+        # If the stream's order has changed, the pass may give up reading up to the saved batch. That is not allowed in
+        # a loop over epochs, where each batch left unread would add a step to the training.
         stream.resume(saved, self._return_to_origin, may_give_up=not self._epochs_end_together)
         if self._streams.has_reported_risk:
             self._expected = None
@@ -458,11 +482,16 @@ class DataLoaderFeeder(Feeder):
         rng.apply(self._origin["rng"])
 
     def _plan_epoch(self, on_order: Callable[[bool], None]) -> EpochPlan:
-        """The pass calls `on_order` before its first read, with whether it has drawn the epoch's whole order."""
+        """Tell a new pass where it starts, which positions it skips, and how it is seeded.
+
+        The pass calls `on_order` before its first read, with whether it has drawn the epoch's whole order.
+        """
         first_ordinal = self._batch_id(0).ordinal
         positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
         quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
 
+        # `sample_seed` and `derive` hash a seed with two numbers. The constants only keep seeds for different purposes
+        # apart: -1 is no epoch's number, and `begin_epoch` derives its seeds with 0.
         replica_seed = sample_seed(self._context.settings.seed, -1, self._replica.rank)
         seed_of_position = partial(sample_seed, replica_seed, self.epoch)
         order_seeds = current_seeds().derive(self.epoch, 1)
@@ -471,6 +500,7 @@ class DataLoaderFeeder(Feeder):
     def _restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
         """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
         if has_whole_order:
+            # The counters of the loader's wrappers, such as Fabric's epoch number, are left as they are.
             self._order.load_state_dict(saved["order"] | {"counters": []})
 
     def _keep_shuffle_draws(self, _has_whole_order: bool) -> None:
@@ -491,6 +521,7 @@ class DataLoaderFeeder(Feeder):
         """Check once that the sampler splits the data by data-parallel rank. Collective."""
         self._has_compared_ranks = True
         if self._data.is_indexed:
+            # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
             _, indices_digest = current.state_dict()["next"] or (None, None)
             check_split(self._context, self._ranks, self._replica, indices_digest, batch)
 

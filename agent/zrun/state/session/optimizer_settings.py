@@ -1,4 +1,9 @@
-"""Warns if a resumed script has built its optimizers with new settings, which the restore has overwritten."""
+"""Warns if a resumed script has built its optimizers with new settings, which the restore has overwritten.
+
+Say that a training began with lr=0.1, and its schedule has reached 0.03. The user changes the script to lr=0.2 and
+resumes, which restores 0.03. That value would also differ from an unedited script's. So the original 0.1 is kept in a
+file, and the script's value is compared with that.
+"""
 
 import json
 from collections.abc import Mapping
@@ -16,9 +21,10 @@ _FILE: Final = "optimizer-settings.json"
 
 
 def check(context: RankContext, built: Mapping[str, str], restored: Mapping[str, str] | None) -> None:
-    """Compare the settings from before the restore with those that the training began with.
+    """Record the settings of a new training, or compare those of a resumed one with the record.
 
-    The `restored` ones would not do, because a schedule changes them. They are None if the training begins now.
+    `built` has the settings as the script has made them, such as {"lr of group 0": "0.2"}. `restored` has those after
+    the restore, and is None if there was nothing to restore.
     """
     if context.rank != 0 or not env.get(env.RUN_DIR):
         return
@@ -39,6 +45,10 @@ def check(context: RankContext, built: Mapping[str, str], restored: Mapping[str,
 
 
 def _before_schedule(restored: Mapping[str, str]) -> dict[str, str]:
-    """torch's schedulers keep the first learning rate beside the current one."""
+    """Estimate the original settings from the restored ones.
+
+    torch's schedulers keep the first learning rate, as in "initial_lr of group 0". If there is such a key, only those
+    are returned, because a scheduler may have changed any other setting.
+    """
     first_rates = {name: value for name, value in restored.items() if name.startswith("initial_lr ")}
     return first_rates or dict(restored)

@@ -87,6 +87,7 @@ def survey_disk(directory: StoragePath, job: str, nodes: int) -> DiskSurvey:
     """Read the checkpoint directory for rank 0's report. Raises OSError."""
     newest = newest_complete(directory, job)
     written = None
+    # "written" matters only for snapshots that are assembled across nodes.
     if nodes > 1 and newest is not None:
         written = _find_written_snapshot(directory, newest)
     return {"newest": newest, "claims": list(claims(directory).items()), "written": written}

@@ -11,7 +11,10 @@ from zrun.core.hooks import dynamo
 from zrun.watch.guard import Guard
 
 _HOOK_ENTRIES: Final = (dynamo.wrap(print, print).__code__, dynamo.observed(print, print, Guard("", print)).__code__)
-"""All wrappers share this code, and have the function that they wrap in the variable `original`."""
+"""The code of zrun's two kinds of wrapper, taken from dummy wrappers around `print`.
+
+All wrappers share this code, and have the function that they wrap in the variable `original`.
+"""
 
 
 def remove_from(error: BaseException) -> None:

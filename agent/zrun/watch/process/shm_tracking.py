@@ -46,6 +46,7 @@ def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observ
     """Record a segment that this call creates. One that exists already may belong to another program."""
     name = path.lstrip("/")
     if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
+        # The real shm_open runs at this yield, which receives its result and its exception.
         handle, error = yield
         if error is None:
             with contextlib.suppress(OSError):  # the attempt may be over, its folder gone

@@ -7,7 +7,7 @@ import threading
 
 
 class SignalPipe:
-    """Wakes the watcher thread at a signal. By itself, it leaves SIGTERM as it is."""
+    """Wakes the watcher thread at a signal. It installs no handler; its subclass SigtermHandler does."""
 
     def __init__(self) -> None:
         self.pipe, self._inlet = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)

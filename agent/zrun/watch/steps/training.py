@@ -45,7 +45,10 @@ from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.stops import StopHandler
 
 _OUTSIDE_STEPS: Final = frozenset({Phase.BOOT, Phase.SETUP, Phase.FIRST_STEP, Phase.OWN})
-"""The phases that turn into STEP when a step completes. Any other phase, such as an evaluation or a save, goes on."""
+"""The phases that turn into STEP when a step completes. OWN is any phase with a custom name.
+
+Any other phase, such as an evaluation or a save, goes on.
+"""
 _POLL_S: Final = 0.5
 """The interval at which steps run the rank's *pollers*, its periodic checks, once the training is under way."""
 _POLLS_PER_AGE: Final = 30

@@ -22,18 +22,19 @@ AFTER_END_S: Final = 10.0
 
 @dataclass(slots=True)
 class SavedState:
-    """The parts of a `JobRecord` that a replay would rebuild.
-
-    `opened` is the number, machine time and wall time of the submission. `told` is the record's `journaled`, and
-    `walls` belongs to its views.
-    """
+    """The parts of a `JobRecord` that a replay would rebuild."""
 
     opened: tuple[int, float, str]
+    """The submission's number in the journal, its time on the state machine's clock, and its RFC 3339 timestamp."""
     submitted: Submitted
     job: Job
+    """The state of the job's state machine."""
     told: EventSummary
+    """A summary of the events that the state machine has received, such as each node's last journaled state."""
     walls: dict[float, str]
+    """The RFC 3339 timestamp at which each attempt or incident began, by its time on the state machine's clock."""
     clock_from: float
+    """The Unix time from which max_duration counts."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -2,10 +2,13 @@
 
 A node that has stopped reporting may still be training. Collectives need every node, so the ranks of the others show
 whether it is. The node that has reported last serves as the *witness*: while its collectives go on, the absent nodes'
-leases are extended. All times are on the silence clock.
+leases are extended.
 
-That clock leaves out the coordinator's own stalls. A node is *absent* if it is disconnected, or has not reported for
-half a lease. It is *proved down* if its agent is known to be dead and the witness's collectives have stopped since.
+A node is *absent* if it is disconnected, or has not reported for half a lease. It is *proved down* if its agent is
+known to be dead and the witness's collectives have stopped since.
+
+All times are on the clock `cluster.silence`, which leaves out the coordinator's own stalls. A node's `heard` is the
+time of its latest report.
 """
 
 import math
@@ -22,31 +25,31 @@ from zrun.decisions.job.membership.nodes import is_lost
 def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> list[NodeEntry]:
     """Update the job's extended leases, and return the nodes that are proved down without waiting for a lease.
 
-    `quiet` must include every node that is absent from any job.
+    `quiet` has the nodes that may be absent. The caller finds them once for all jobs, by the shortest lease of any.
     """
-    current = job.state.current
+    attempt = job.state.current
     table = cluster.table.nodes
     restart = job.spec.restart
     # No evidence is needed if the ranks are gone, if there is no other node, or if the job goes by leases alone.
-    if current is None or current.down or len(current.assignments) == 1 or restart.fence == "lease":
+    if attempt is None or attempt.down or len(attempt.assignments) == 1 or restart.fence == "lease":
         return []
 
     now = cluster.silence.now
     absent = []
-    for name in current.nodes:
+    for name in attempt.nodes:
         if name in quiet or name not in table:
             absence = _absence(job, name, table.get(name), now)
             if absence is not None:
                 absent.append(absence)
-    if not absent and not current.extended:
+    if not absent and not attempt.extended:
         return []
 
-    node_entries = [table[name] for name in current.nodes if name in table]
-    newest = max(node_entries, key=lambda node_entry: node_entry.heard, default=None)
-    witness = Witness(now, now) if newest is None else _witness(newest, job.id, current.number)
+    node_entries = [table[name] for name in attempt.nodes if name in table]
+    last_heard_node = max(node_entries, key=lambda node_entry: node_entry.heard, default=None)
+    witness = Witness(now, now) if last_heard_node is None else _witness(last_heard_node, job.id, attempt.number)
     extended = extended_leases(absent, witness, now, restart.lease_s)
-    if extended != current.extended:
-        cluster.emit(job.id, LeasesExtended(current.number, sorted(extended)))
+    if extended != attempt.extended:
+        cluster.emit(job.id, LeasesExtended(attempt.number, sorted(extended)))
     return [table[absence.node] for absence in absent if is_proved_down(absence, witness)]
 
 
@@ -58,17 +61,24 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
         return Absence(node, -math.inf, lost=lost)
 
     if now - node_entry.heard >= ABSENT * job.spec.restart.lease_s:
+        # Remember this for `_witness`: once the node is back, it cannot vouch for the time until now.
         node_entry.absent_at = now
-    elif node_entry.closed is None:
+    elif node_entry.closed is None:  # it is still connected
         return None
 
+    # A death counts only if it is that of the agent that the job knows, and not of another start (`boot`) on that node.
     died = node_entry.died if node_entry.boot == member.boot else None
+    # While an agent is stalled, its shim may have `renewed` the lease.
     return Absence(node, since=max(node_entry.heard, node_entry.renewed), died=died, lost=lost)
 
 
 def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
-    """Return the period in which this node was in contact and its ranks made no progress in collectives."""
-    if not node_entry.serial:  # its connection is new, so nothing is known about its ranks
+    """Return the period in which this node was in contact and its ranks made no progress in collectives.
+
+    If it reported at time 100 that its last collective was 30 s ago, that is from 70 to 100. If the node was itself
+    absent until 90, it is from 90 to 100.
+    """
+    if not node_entry.serial:  # it has not reported on this connection yet, so the period is empty
         return Witness(node_entry.heard, node_entry.heard)
     # The time since any rank here last entered or left a collective. A rank that has had none does not count.
     still_s = min((row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.coll_seq), default=math.inf)

@@ -267,6 +267,7 @@ def _find_timeout(incident: Incident) -> Failure | None:
     """Return a rank whose wait has reached the script's timeout, whether torch or zrun noticed that first."""
     if raised := next(filter(has_timed_out, incident.failures), None):
         return raised
+
     stall = incident.suspected
     if stall is None or not stall.timed_out:
         return None
@@ -278,7 +279,11 @@ def _find_timeout(incident: Incident) -> Failure | None:
 
 
 def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -> None:
-    """Add the signs of a hang that a timeout has ended, and the setting that would allow a longer wait."""
+    """Add the signs of a hang that a timeout has ended, and the setting that would allow a longer wait.
+
+    That is the script's own timeout if a rank has reached it. Otherwise it is one of zrun's limits, which is worth
+    raising only if the hang repeats and has no proof, such as a deadlock.
+    """
     stall = incident.suspected
     waiter = _find_timeout(incident)
     repeats = Sign.REPEATS in evidence.signs
@@ -286,15 +291,19 @@ def _add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) -
         evidence.words |= _describe_timeout(waiter)
     elif stall is not None and not stall.provable and repeats:
         evidence.signs.add(Sign.UNPROVED)
+        # `timed_out` says that a wait in a collective has exceeded its limit.
         evidence.words["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
     else:
         return
 
     if stall is not None:
+        # A rank that waits on purpose, as for stdin, counts as `busy` too.
         is_working = stall.busy and not stall.on_purpose
     else:
         is_working = culprit is not None and culprit.measurements.get("working", False)
-    if culprit is not None and has_timed_out(culprit):  # nobody is known to have kept it waiting
+
+    if culprit is not None and has_timed_out(culprit):
+        # The blamed rank was itself only waiting, for an unknown rank. So its line is not that of the hang.
         evidence.words["at"] = ""
     elif is_working:
         evidence.signs.add(Sign.WORKING)
@@ -304,6 +313,7 @@ def _describe_timeout(waiter: Failure) -> dict[str, str]:
     """Return the words for the timeout that has ended this rank's wait: its length, and where the script sets it."""
     group_timeout_s = waiter.measurements.get("timeout_s", 0.0)
     stated = _MILLISECONDS.search(text_of(waiter)) if has_timed_out(waiter) else None
+    # The pattern has one group for "Timeout(ms)=600000", and one for "600000 ms".
     seconds = int(stated[1] or stated[2]) / 1000 if stated else group_timeout_s
 
     libraries = waiter.measurements.get("timeout_libraries", [])
@@ -340,6 +350,7 @@ def _add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     evidence.signs |= fillers
     evidence.words |= {
         "suspects": advise_on(Resource.GPU_MEMORY),
+        # "resting" is what stayed allocated between the latest steps, and "early_resting" between the first ones.
         "grown": format_size(steps["resting"] - steps["early_resting"]) if steps else "",
         "usual": format_size(steps["peak"]) if steps else "",
         "others": format_size(figures.others),
@@ -370,6 +381,7 @@ def find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
+    """Add the remaining signs, which come from the failed rank's own record."""
     repeats = Sign.REPEATS in evidence.signs
     trace = failure.traceback or ""
     workers_bytes = failure.measurements.get("workers_bytes", 0)

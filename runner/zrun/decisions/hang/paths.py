@@ -4,7 +4,8 @@ The coordinator journals the groups. root_cause/disagreement.py decides whether 
 
 With an all-reduce under `if rank == 0`, for example, one `RankPath` has rank 0 in all_reduce, and another has ranks 1
 to 3 in the barrier that follows. `rows` are the ranks' heartbeats, and `standings` has each rank's newest collective in
-each process group.
+each process group. That is a *position*, with the collective's `sequence` number in its group, and whether the rank is
+still `inside` it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,9 +25,11 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
     phase_names = {rank: name for report in reports for rank, name in report.phase_names.items()}
     modules = {rank: names for report in reports for rank, names in report.sharded_modules.items()}
 
+    # By rank, the collectives that have the same number in a group but do not match. GPUs are compared first.
     mismatched = compare_devices(standings) or find_mismatched_positions(standings)
     # If mismatched collectives are all the same operation, their sizes must be what differs.
     sizes_differ = len({position.op for position in mismatched.values()}) == 1
+    # A rank is shown at its mismatched collective if it has one, and otherwise at the one that it waits in.
     positions = _find_waits(resolve_waits(rows, standings)) | mismatched
 
     paths = []
@@ -51,7 +54,11 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
 
 
 def _find_waits(standings: Standings) -> dict[int, GroupPosition]:
-    """Return the collective that each rank waits in. After an error, that is one which a peer has not reached."""
+    """Return the collective that each rank waits in.
+
+    A rank whose collective has raised is no longer inside it. It still counts as waiting if a peer has not got there.
+    """
+    # By group, the number of the newest collective that all its ranks have reached.
     reached_by_all: dict[int, int] = {}
     for positions in standings.values():
         for position in positions:
@@ -63,6 +70,7 @@ def _find_waits(standings: Standings) -> dict[int, GroupPosition]:
     for rank, positions in standings.items():
         for position in positions:  # the most recently used group comes last
             if position.inside or position.sequence > reached_by_all.get(position.group, 0):
+                # Of several asynchronous collectives in a group, the oldest unfinished one holds up the others.
                 waits[rank] = position.first_unfinished
     return waits
 

@@ -8,7 +8,9 @@ Only the newest segments are kept. A line has `batch`, an id, and any of these:
     parts     the ids of the earlier lines that together form this batch
     step      the step that used the batch
     pass      with `step`: the number of the loader's pass in this process, the dataset's length and the world size
-    was       in the place of a batch: what was filed under this step belongs to `step`
+
+A line such as {"step":41,"was":1} has no batch. It moves the batches of step 1 to step 41, once zrun has learned that
+the script has resumed.
 
 A step that accumulates gradients over the batches A and B, with the ids shortened, leaves lines like these:
 

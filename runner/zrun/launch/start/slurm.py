@@ -142,6 +142,7 @@ def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
 
     submission = slurm_record.read_submission(folder)
     current_spec = spec_to_dict(job_file.spec)
+    # The round trip fills in the defaults of any fields that the stored spec lacks.
     submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
     if changed := [field for field in current_spec if current_spec[field] != submitted_spec.get(field)]:
         say(

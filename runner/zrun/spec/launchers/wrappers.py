@@ -30,7 +30,9 @@ _KEEP_ENVIRONMENT: Final = "add the packages to the project with `uv add`, or cr
 
 
 def change_directory(translation: Translation) -> None:
+    """Turn a leading `cd DIR &&` into the job's workdir. Raises Wrong."""
     _, folder, _, *rest = translation.run
+    # The workdir would also apply to the setup commands, which come before this `cd`.
     if folder == "-" or "setup" in translation.settings:
         raise Wrong(f"cannot follow `cd {folder}` here", "set workdir")
     earlier = translation.settings["workdir"].value if "workdir" in translation.settings else "."

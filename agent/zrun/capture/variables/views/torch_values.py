@@ -1,7 +1,10 @@
-"""Views tensors, storages, modules, optimizers and DataLoaders.
+"""Describes tensors, storages, modules, optimizers and DataLoaders as Views, so that they can be saved and restored.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+A View describes one value among the script's variables. Its `shape` is all that a restore cannot change in place, and
+its `content` is what it can. `items` and `members` are the values that it holds, which get Views of their own.
+
+For example, a tensor's `shape` has its class, dtype, size and strides, and its `content` is `requires_grad`. Its one
+item is its storage, and its gradient is a member.
 
 `held` names, by id, the tensors and storages of the models and optimizers, whose memory is saved separately.
 """
@@ -21,6 +24,7 @@ from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded, is_wrapper
 
 _MANAGE_HOOKS: Final = ("zrun", "torch.distributed.fsdp")
+"""The packages that add and remove hooks of their own during the training."""
 _WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
 _WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
 """The only attributes of the `_WRAPPERS` that count as state, besides their hooks."""
@@ -35,6 +39,7 @@ def view_storage(storage: torch.UntypedStorage, held: Mapping[int, str]) -> View
 
 
 def view_tensor(value: Any, held: Mapping[int, str]) -> View:
+    """Describe a tensor. Raises UnseenError if its layout is not supported."""
     members = state_attributes(value)
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
         members |= _of_hooks(name, getattr(value, name, None) or {})
@@ -49,7 +54,9 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
     if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
         shape = [*class_dtype_size, list(value.stride()), value.storage_offset(), not value.is_leaf]
         return View(Kind.TENSOR, shape, value.requires_grad, items=[value.untyped_storage()], members=members)
-    # A tensor subclass that keeps its data in inner tensors, such as a quantized weight.
+
+    # The remaining tensors are FIXED: a resume cannot create them, and only restores the inner tensors of those that
+    # the script has made. A wrapper is a subclass that keeps its data in inner tensors, such as a quantized weight.
     if is_wrapper(value):
         return View(
             Kind.FIXED, class_dtype_size, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]]
@@ -62,9 +69,11 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
 
 
 def view_torch_object(value: Any) -> View:
+    """Describe a module, an optimizer or a DataLoader by its attributes."""
     kind = type(value)
     members: dict[str, Any] = {}
     for name, member in state_attributes(value).items():
+        # Every nn.Module begins with many empty containers. They are left out while they are empty.
         is_default = name in MODULE_DEFAULTS and isinstance(member, (dict, set)) and not member
         if "hooks" in name and isinstance(member, dict) and name.startswith("_"):
             members |= _of_hooks(name, member)
@@ -72,6 +81,7 @@ def view_torch_object(value: Any) -> View:
             members[name] = member
 
     if kind.__name__ in _WRAPPERS and kind.__module__.startswith("torch."):
+        # The names that end in "]" are those of hooks, such as `_forward_hooks[0]`.
         members = {name: member for name, member in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
     elif issubclass(kind, Optimizer):
         members.pop("state", None)  # every optimizer's state is saved separately
@@ -81,9 +91,9 @@ def view_torch_object(value: Any) -> View:
 
 
 def _of_hooks(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
-    """Return the script's hooks as members, numbered by their order.
+    """Return the script's hooks as members, with names such as `_forward_hooks[0]`.
 
-    Their keys differ between processes, and those of zrun and `fully_shard` come and go.
+    They are numbered by their order, because torch's own keys differ between processes.
     """
     script_hooks = [hook for hook in hooks.values() if not is_in(str(getattr(hook, "__module__", "")), _MANAGE_HOOKS)]
     return {f"{name}[{index}]": hook for index, hook in enumerate(script_hooks)}

@@ -140,7 +140,8 @@ class FlowAnalysis:
             return True
 
         opname = instructions[index].opname
-        if opname == "POP_EXCEPT":  # the end of a handler
+        if opname == "POP_EXCEPT":
+            # This ends a handler. The error survives only in Python's own cleanup code, which re-raises it at once.
             return instructions[index + 1].opname != "RERAISE"
         if opname == "WITH_EXCEPT_START":  # the call of `__exit__`, which is the second instruction of its handler
             return not self._manager_propagates(handler_offset=instructions[index - 1].offset)

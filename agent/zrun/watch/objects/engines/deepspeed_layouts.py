@@ -33,15 +33,19 @@ def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding
 
 
 def stage3_partition(tensor: Any, parameters: Sequence[Any]) -> Partition:
-    """Stage 3 splits each parameter by itself, and concatenates the rank's parts."""
+    """Stage 3 splits each parameter by itself, and concatenates the rank's parts.
+
+    A parameter of 5 elements (`ds_numel`) on two ranks has parts (`ds_tensor`) of 3. Rank 1's part starts at element 3,
+    and has 2 elements and padding.
+    """
     segments = []
     offset = 0
     for parameter in parameters:
-        size = parameter.ds_tensor.ds_numel
-        start = size * dist.get_rank(parameter.ds_process_group)
-        length = max(0, min(size, parameter.ds_numel - start))
+        part_size = parameter.ds_tensor.ds_numel
+        start = part_size * dist.get_rank(parameter.ds_process_group)
+        length = max(0, min(part_size, parameter.ds_numel - start))
         segments.append(Segment(parameter, parameter.ds_shape, start, length, offset))
-        offset += size
+        offset += part_size
     return Partition(tensor, segments)
 
 

@@ -6,18 +6,16 @@ the quarantine is *lifted*. blame.py calls `decide_quarantine`, and job/end.py a
 
 What can be skipped depends on the loop:
 
-    Loop                Name                                  After the skip
-    Session             e2-s001840-7f3a9c21, a batch          the same step takes the next batch
-    Trainer, Lightning  s001840, a step (`any_batch_at`)      the step counts, and the next one begins
-    any other           b-04d17f3a9c21 (`names_content`)      zrun cannot skip it
+    Loop                Name                              After the skip
+    Session             e2-s001840-7f3a9c21, a batch      the same step takes the next batch
+    Trainer, Lightning  s001840, or `any_batch_at(1840)`  the step counts, and the next one begins
+    any other           b-04d17f3a9c21, a content digest  zrun cannot skip it
 
 A GPU runs behind its host, so a device error may come from any step in `failure.step_range`, say 40 to 42. The retry
 synchronizes with the GPU in those steps. If it fails in step 41, the error is *located*, and both attempts count as
 strikes against that step's batch.
 
-`job.spent` is the record of earlier failures. It has the strikes, the last failure's signature (`same_as`), and three
-facts about the latest quarantine: its error (`poison_frame`), the attempt that this error ended (`poison_attempt`), and
-the step whose completion shows that the skip has helped (`poison_step`).
+`job.spent` is the record of earlier failures. Its `poison_` fields describe the latest quarantine.
 """
 
 from dataclasses import dataclass
@@ -60,7 +58,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
 
         Attempt    Fails on              Result
         1          batch A in step 41    None: one strike is too few
-        2          batch A in step 41    entries=(A,), and `poison_step` becomes 41
+        2          batch A in step 41    entries=(A,)
         3          batch B in step 41    lift=(A,): the skip has not helped
         or 3       batch C in step 90    None: step 41 has completed, so this is the first strike against C
     """
@@ -157,9 +155,10 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
 
 def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
     """Take one step out of the quarantine. Earlier ones stay, because the training has gone on without them."""
-    # The rest only words the message. To repeat the step, a resume needs a state from before the skip.
+    # The decision is always the same. Its message says whether a resume repeats the step, which needs a state from
+    # before the skip. A snapshot will do if it is written to disk when the job ends (job/persist.py).
     is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
-    will_be_written = is_in_memory and not has_checkpoint_of(job, step)  # when the job ends; see job/persist.py
+    will_be_written = is_in_memory and not has_checkpoint_of(job, step)
     if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
         effect = f"a resume repeats step {step}"
     else:
@@ -181,6 +180,7 @@ def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
 
     None means the newest state: no framework's step has been lifted, or the job follows the rules from before V7.
     """
+    # `names_ordinal` recognizes the name of a framework's step, such as s001840, and `ordinal_of` returns its number.
     if job.policy < Policy.V7 or not lifted or not names_ordinal(lifted[-1]):
         return None
     return ordinal_of(lifted[-1]) - 1
@@ -213,8 +213,8 @@ def _may_come_from_batch(job: Job, failure: Failure) -> bool:
 def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
     """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
 
-    Without this rule, as before V8, it would pass for a repeat without progress and fail the job: all device errors
-    look alike, and the previous attempt's host may have been past this step when its error surfaced.
+    All device errors look alike. Say that one surfaces in step 42, and the retry locates it in step 41. Without this
+    rule, as before V8, the retry would count as the same error without progress, which fails the job.
     """
     if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return False
@@ -225,6 +225,7 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
 def _can_be_skipped(failure: Failure) -> bool:
     if _is_in_framework_step(failure):
         return weigh(failure) is not Weight.ECHO
+    # Only a Session's batch can be skipped, and not a plain loop's, which is named by its content.
     return bool(failure.batch) and not names_content(failure.batch or "")
 
 
@@ -244,6 +245,7 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
         return 0
 
     previous_incident = job.attempts[-2].incident
+    # Incidents are numbered from 1.
     verdict = job.incidents[previous_incident - 1].verdict if previous_incident is not None else None
     previous_failure = verdict.failure if verdict is not None else None
     # A failure that already has its own strike must not be counted twice.
@@ -275,7 +277,8 @@ def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
 
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
     """Return the step whose completion confirms a quarantine."""
-    if samples_among(entries):  # a loader may read a sample before its step begins
+    # Single samples can be quarantined too. A loader may read those ahead, so the failure's step need not be theirs.
+    if samples_among(entries):
         return job.best_step + 1
     step = failure.step or 0
     return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
