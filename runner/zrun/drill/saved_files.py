@@ -47,11 +47,13 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
     for path in sorted(first.tensors.keys() & second.tensors.keys()):
         steps = {run.steps[path] for run in (first, second) if path in run.steps}
         # Runs that were stopped may have got to different steps.
-        is_unsure = (first.ended_early or second.ended_early) and not (path in first.steps and path in second.steps)
+        are_steps_known = path in first.steps and path in second.steps
+        may_differ_in_step = (first.ended_early or second.ended_early) and not are_steps_known
         before = first.tensors[path]
         now = second.tensors[path]
-        varies = control is not None and control.tensors.get(path) != before
-        if len(steps) > 1 or is_unsure or varies or before.keys().isdisjoint(now):
+        varies_anyway = control is not None and control.tensors.get(path) != before
+        shares_no_tensor = before.keys().isdisjoint(now)
+        if len(steps) > 1 or may_differ_in_step or varies_anyway or shares_no_tensor:
             left_out.add(path)
             continue
 

@@ -26,42 +26,47 @@ class LeaseGuard:
 
     def __init__(self, now: float, lease_s: float) -> None:
         self.lease_s = lease_s
-        self._agent_seen = now
-        self._began = self._requested = -math.inf
-        self._resumed: float | None = None
+        self._agent_seen_at = now
+        self._lease_began_at = -math.inf
+        self._last_request_at = -math.inf
+        self._stall_ended_at: float | None = None
         """When the agent came back from a stall. It is None again once the agent has renewed the lease itself."""
 
     def agent_seen(self, now: float, began: float) -> None:
         """Record a message from the agent, whose latest lease began at `began`."""
         if self._is_stalled(now):
-            self._resumed = now
+            self._stall_ended_at = now
         # The agent's clock leaves out its stall, so it may overestimate what is left of a lease from before. The shim
         # therefore stays responsible until the agent has a lease that began after the stall.
-        if self._resumed is not None and began >= self._resumed:
-            self._resumed = None
-        self._agent_seen = now
+        if self._stall_ended_at is not None and began >= self._stall_ended_at:
+            self._stall_ended_at = None
+        self._agent_seen_at = now
         self.renewed(began)
 
     def renewed(self, requested: float) -> None:
         """Record a granted lease. It runs from the time of the request."""
-        self._began = max(self._began, requested)
+        self._lease_began_at = max(self._lease_began_at, requested)
 
     def is_active(self, now: float) -> bool:
         """Whether the shim is responsible for the lease."""
-        return self._resumed is not None or self._is_stalled(now)
+        return self._stall_ended_at is not None or self._is_stalled(now)
 
     def begin_renewal(self, now: float) -> bool:
         """Return whether to request a renewal now."""
-        due = self.is_active(now) and now - max(self._began, self._requested) >= RENEW * self.lease_s
+        waited_s = now - max(self._lease_began_at, self._last_request_at)
+        due = self.is_active(now) and waited_s >= RENEW * self.lease_s
         if due:
-            self._requested = now
+            self._last_request_at = now
         return due
 
     def exceeded_s(self, now: float) -> float:
         """Return 0 while the ranks may run. Once they must be killed, return the length of the limit that ran out."""
-        if now - self._agent_seen >= (longest_s := max(MAX_PAUSE_S, self.lease_s)):
-            return longest_s
-        return self.lease_s if self.is_active(now) and now - self._began >= EXPIRE * self.lease_s else 0.0
+        max_silence_s = max(MAX_PAUSE_S, self.lease_s)
+        if now - self._agent_seen_at >= max_silence_s:
+            return max_silence_s
+        if self.is_active(now) and now - self._lease_began_at >= EXPIRE * self.lease_s:
+            return self.lease_s
+        return 0.0
 
     def _is_stalled(self, now: float) -> bool:
-        return now - self._agent_seen > STALLED * self.lease_s
+        return now - self._agent_seen_at > STALLED * self.lease_s

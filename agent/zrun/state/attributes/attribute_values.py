@@ -84,9 +84,13 @@ class Packer:
 
         # `paths` maps an object's id to the path at which the survey has entered it.
         owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
-        if owner is not None and (owner.holder is None or not isinstance(value, nn.Module)):
-            names = [] if owner.holder is None else list(attributes_of(value))
-            return {_OBJECT: [owner.path, kind.__module__, kind.__qualname__, names]}
+        if owner is not None:
+            # A root, such as the trainer, is never built by a resume, so its stand-in lists no attributes.
+            is_root = owner.holder is None
+            if is_root or not isinstance(value, nn.Module):
+                names = [] if is_root else list(attributes_of(value))
+                return {_OBJECT: [owner.path, kind.__module__, kind.__qualname__, names]}
+
         if readings is _Readings.UNCHANGED:
             return value
         return self._pack_reading(value, path, in_sequence=readings is _Readings.KEEP_DISTANCE)
@@ -110,8 +114,12 @@ class Packer:
         clock = self._judge.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
         if clock is None:
             return value
-        seconds = clocks.offset_s(clock, value) if in_sequence else self._judge.lead_s(path, clock, value)
-        return {_CLOCK: [clock, seconds, not in_sequence]}
+        if in_sequence:
+            # A reading from 5 s before the save is restored as 5 s before the resume.
+            return {_CLOCK: [clock, clocks.offset_s(clock, value), False]}
+        # A single reading starts over. Unless the new process has taken its own, it is set as far ahead as it first
+        # was: 0 s for a start time, and 600 s for the deadline `time.time() + 600`.
+        return {_CLOCK: [clock, self._judge.lead_s(path, clock, value), True]}
 
 
 class Unpacker:
@@ -209,9 +217,12 @@ class Unpacker:
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
 
-        # Writing would overwrite other state, or fail, as it does for inference tensors and expanded ones.
-        if id(live) in self._written or self._finder.is_known(live) or live.is_inference() or 0 in live.stride():
-            duplicate = saved.to(live.device, copy=True)  # `live` must not be written
+        # `is_known` finds a tensor that is restored elsewhere, such as a parameter, and must not be overwritten.
+        holds_other_state = id(live) in self._written or self._finder.is_known(live)
+        # An inference tensor cannot be written, and neither can an expanded one, which has a stride of 0.
+        if holds_other_state or live.is_inference() or 0 in live.stride():
+            duplicate = saved.to(live.device, copy=True)
+            # Keep `live` if it has the saved values anyway. Its address is 0 if it has no memory to compare.
             return live if address(live) and torch.equal(live, duplicate) else duplicate
         self._written.add(id(live))
         live.detach().copy_(saved)

@@ -29,9 +29,9 @@ class EditedScript:
 
     def __init__(self, outlines: Mapping[str, Any]) -> None:
         self._outlines = outlines
-        self._overridden: dict[str, list[str]] = {}
+        self._known_edits: dict[str, list[str]] = {}
         """By path, descriptions of the script's edits that the saved value has overridden."""
-        self._replaced: set[str] = set()
+        self._suspected_edits: set[str] = set()
         """The paths at which the restore may have overwritten an edit."""
         self._examined: set[str] = set()
         """The paths whose outline `before_replacing` has compared already."""
@@ -49,7 +49,7 @@ class EditedScript:
             return saved
         merge = edits.Merge(is_state_dict=is_state_dict)
         fitted = merge.merged(path, saved, old_outline, new_outline, get_live())
-        self._overridden[path] = merge.overridden
+        self._known_edits[path] = merge.overridden
         return fitted
 
     def before_replacing(self, path: str, record: Mapping[str, Any], live: Any) -> None:
@@ -73,15 +73,15 @@ class EditedScript:
         outline = edits.outline(live) if is_value else self._outlines.get(path)
         is_as_before = outline is not None and outline == record.get("outline") and edits.is_complete(outline)
         if not is_as_before:
-            self._replaced.add(path)
+            self._suspected_edits.add(path)
 
     def warn(self, restored: set[str], removed: list[str]) -> None:
         rank = current_rank()
-        for path in sorted(restored & self._overridden.keys()):
-            for edit in self._overridden[path]:
+        for path in sorted(restored & self._known_edits.keys()):
+            for edit in self._known_edits[path]:
                 rank.warn(f"{edit}, but the resume has restored its saved value. {_ADVICE}{path}")
         if removed:
             rank.warn(f"the script no longer has {format_list(removed, 8)}; if renamed, it starts over")
-        if replaced := sorted(self._replaced & restored):
+        if replaced := sorted(self._suspected_edits & restored):
             names = format_list(replaced, 8)
             rank.warn(f"the script was edited, but these have their saved values again: {names}. {_ADVICE}NAME")

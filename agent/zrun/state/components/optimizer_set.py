@@ -77,7 +77,7 @@ class OptimizerSet:
                         state.load(source, tensors | self.parameters)
 
     def states(self) -> list[OptimizerState]:
-        """Return a saver for each optimizer, and for each one nested in a wrapper that does not share its state."""
+        """Return a saver for each optimizer. A nested one gets none if an earlier saver covers the same state."""
         parameters = self._master_weights()
         named_ids: set[int] = set()
         for name, parameter in self.parameters.items():
@@ -92,17 +92,20 @@ class OptimizerSet:
 
         states: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
-            if name in self.optimizers or not any(_shares_state(optimizer, state.optimizer) for state in states):
-                initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
-                partitions = self.engines.partitions(optimizer)
-                weights = self.engines.weights
-                if partitions is None:
-                    state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
-                else:
-                    state = PartitionedOptimizerState(
-                        name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=weights
-                    )
-                states.append(state)
+            is_nested = name not in self.optimizers
+            if is_nested and any(_shares_state(optimizer, state.optimizer) for state in states):
+                continue
+
+            initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
+            partitions = self.engines.partitions(optimizer)
+            weights = self.engines.weights
+            if partitions is None:
+                state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
+            else:
+                state = PartitionedOptimizerState(
+                    name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=weights
+                )
+            states.append(state)
         return states
 
     def custom_states(self) -> dict[str, CustomState]:

@@ -77,11 +77,11 @@ class TrainingWorkers:
         # The epoch's first pass is the training's. A callback may have begun later ones.
         first_pass = followed.first_pass if followed is not None and self._in_epoch else None
         if followed is None or first_pass is None:
-            return _between_passes(self.loader)
+            return _state_between_passes(self.loader)
 
         # Take in the workers' latest reports, which updates `followed`.
         first_pass.pool.collect()
-        state = _facts(self.loader, followed)
+        state = _basic_state(self.loader, followed)
         # A pass has an origin only if persistent workers were running before it. A resume must then start them too.
         # A pool has `failed` if a worker has reported that its generators cannot be restored.
         if first_pass.origin is not None:
@@ -167,7 +167,7 @@ class OtherLoaders:
             if id(loader) not in known and pool.current is not None and pool.current.began > self._created
         }
         return {
-            "named": {name: _between_passes(loader) for name, loader in running.items()},
+            "named": {name: _state_between_passes(loader) for name, loader in running.items()},
             "unknown": sorted(unknown),
         }
 
@@ -189,7 +189,7 @@ class OtherLoaders:
             )
 
 
-def _facts(loader: Any, followed: Followed | None) -> dict[str, Any]:
+def _basic_state(loader: Any, followed: Followed | None) -> dict[str, Any]:
     """Return the part of a saved state that has no marks."""
     return {
         "dataset": type(loader.dataset).__name__,
@@ -204,13 +204,13 @@ def _facts(loader: Any, followed: Followed | None) -> dict[str, Any]:
     }
 
 
-def _between_passes(loader: Any) -> dict[str, Any]:
+def _state_between_passes(loader: Any) -> dict[str, Any]:
     """Return the state of a loader that is not being read. Its "origin" is the mark with which the next pass begins."""
     follower = get_follower() if loader.num_workers else None
     followed = None if follower is None else follower.follow(loader)
     pool = None if follower is None else follower.pool_of(loader._iterator)
     origin = None if pool is None else pack_mark(pool.mark_for_next_pass(), pool.followed.drawn)
-    return _facts(loader, followed) | {"running": _is_running(loader), "origin": origin}
+    return _basic_state(loader, followed) | {"running": _is_running(loader), "origin": origin}
 
 
 def _is_running(loader: Any) -> bool:
@@ -231,12 +231,13 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
     fits = _marks_fit(loader, saved)
     follower = get_follower() if loader.num_workers else None
     if follower is not None and fits:
+        # Take over what the earlier attempt had learned about these workers.
         followed = follower.follow(loader)
         followed.reported |= saved["drawn"] is not None
         followed.drawn.update(saved["drawn"] or ())
         followed.seeded = saved["seeded"]
     if _has_same_ranks(saved) and not fits:
-        _report_other_workers(loader, saved)
+        _report_changed_worker_count(loader, saved)
 
     if not loader.persistent_workers:
         return
@@ -251,6 +252,7 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
         # Creating the iterator starts the workers, and the loader keeps it.
         iter(loader)
 
+    # Rank 0 warns of what the new workers may lack: a stream's own state, or generators that were not restored.
     rank = current_rank()
     if seeks or rank.rank != 0:
         return
@@ -262,7 +264,7 @@ def _restore(loader: Any, saved: Mapping[str, Any], *, quietly: bool, seeks: boo
         rank.warn(f"the persistent workers that load {name} start again, so random numbers that they draw differ")
 
 
-def _report_other_workers(loader: Any, saved: Mapping[str, Any]) -> None:
+def _report_changed_worker_count(loader: Any, saved: Mapping[str, Any]) -> None:
     """Report a change of num_workers, unless it is known not to affect the data."""
     # None means that it is unknown whether the workers draw random numbers. Only an empty list rules that out.
     may_draw = saved["drawn"] != [] and not saved["seeded"]

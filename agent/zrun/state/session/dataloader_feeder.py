@@ -150,16 +150,18 @@ class DataLoaderFeeder(Feeder):
         self._seeded_equally = len(set(all_seeds)) == 1
 
         if self._data.overrides_iter:
-            self._risk(
+            self._report_inexact_resume(
                 f"{type(self._data.base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader"
             )
         elif not self._data.is_indexed and getattr(self._data.base, "persistent_workers", False):
-            self._risk("persistent workers carry a stream's state across epochs", "set persistent_workers=False")
+            self._report_inexact_resume(
+                "persistent workers carry a stream's state across epochs", "set persistent_workers=False"
+            )
         # The 1 is the accumulation: a Session's step takes one batch.
         self._batching = dealing.describe(self._data.loader, replica.size, 1, self.length)
         return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
-    def _risk(self, message: str, hint: str) -> None:
+    def _report_inexact_resume(self, message: str, hint: str) -> None:
         self._context.report_risk(Risk.INEXACT_RESUME, message, hint)
 
     # Saving and restoring
@@ -191,7 +193,10 @@ class DataLoaderFeeder(Feeder):
             return rank_state | {"order": order, "origin": self._origin, **self._pass.state_dict()}
         if self._saved:  # nothing has been read since the restore
             return rank_state | self._saved
-        return rank_state | {"order": self._order.state_dict(), "streams": self._streams.state_dict(0, 0)}
+        return rank_state | {
+            "order": self._order.state_dict(),
+            "streams": self._streams.state_dict(unread=0, batches=0),
+        }
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
         self._saved = state
@@ -310,7 +315,7 @@ class DataLoaderFeeder(Feeder):
                 self.batch_index = self.batch_index * (self.length or 0) // saved_length
             else:
                 self.batch_index = 0
-            self._risk(
+            self._report_inexact_resume(
                 f"the number of ranks or the DataLoader's settings changed, so epoch {self.epoch} continues at batch "
                 f"{self.batch_index} and may repeat or omit samples",
                 "use a zrun.worker.Loader, whose batches do not depend on the number of ranks",
@@ -353,7 +358,8 @@ class DataLoaderFeeder(Feeder):
         digest = batch_digest(
             self._fingerprint, self._context.settings.seed, [self._replica.size, self.epoch, position]
         )
-        return BatchId(self.epoch, self._ordinal - self.batch_index + position + 1, digest)
+        batches_before_epoch = self._ordinal - self.batch_index
+        return BatchId(self.epoch, batches_before_epoch + position + 1, digest)
 
     def upcoming(self) -> BatchId:
         position = self.batch_index
@@ -364,7 +370,7 @@ class DataLoaderFeeder(Feeder):
     def read(self, step: int) -> Share | None:
         """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
         with self._preserving_script_rng():
-            self._pass = self._pass or self._open()
+            self._pass = self._pass or self._open_pass()
             try:
                 batch = self._pass.read()
             finally:
@@ -376,9 +382,9 @@ class DataLoaderFeeder(Feeder):
             self._expected = None
             OTHER_ORDER.report(self._context)
         elif self._expected is not None and self._expected.position <= self.batch_index:
-            # The pass has reached the saved batch's position, and `_on_pass` has not found that batch there.
+            # The pass has reached the saved batch's position, and `_on_position` has not found that batch there.
             self._expected = None
-            self._other_data().report(self._context)
+            self._describe_changed_data().report(self._context)
 
         # The pass has left out any quarantined batches before this one. Move the counters past them too.
         self._skip_quarantined(step)
@@ -391,7 +397,8 @@ class DataLoaderFeeder(Feeder):
             self._compare_ranks(self._pass, batch)
         batch_id = self._batch_id(self.batch_index)
         self._advance()
-        return Share(batch_id, batch, [batch], [1.0], 0, 1.0, indices=indices)
+        # The script's batch is not split into micro-batches, and its samples are not counted.
+        return Share(batch_id, batch, parts=[batch], part_weights=[1.0], samples=0, weight=1.0, indices=indices)
 
     def _record_samples(self, step: int, indices: Any) -> None:
         """Record which samples the step has got, for `zrun batches`."""
@@ -401,7 +408,7 @@ class DataLoaderFeeder(Feeder):
         elif record is not None and self._data.is_iterable:
             record.write(str(self.upcoming()), stream=StreamBatch(self.batch_index + 1, None), step=step)
 
-    def _other_data(self) -> FoundRisk:
+    def _describe_changed_data(self) -> FoundRisk:
         if self._data.is_iterable:
             return stream_differs(self.dataset, f"in epoch {self.epoch}")
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
@@ -446,7 +453,7 @@ class DataLoaderFeeder(Feeder):
         if self._script_rng is not None:
             self._script_rng.apply()
 
-    def _open(self) -> IndexedPass | StreamPass:
+    def _open_pass(self) -> IndexedPass | StreamPass:
         """Begin the pass of this epoch, from the saved origin if the epoch is resumed."""
         saved = self._saved
         self._saved = {}
@@ -495,7 +502,7 @@ class DataLoaderFeeder(Feeder):
         replica_seed = sample_seed(self._context.settings.seed, -1, self._replica.rank)
         seed_of_position = partial(sample_seed, replica_seed, self.epoch)
         order_seeds = current_seeds().derive(self.epoch, 1)
-        return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_pass)
+        return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_position)
 
     def _restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
         """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
@@ -508,7 +515,7 @@ class DataLoaderFeeder(Feeder):
         if self._script_rng is not None:
             self._script_rng = current_states()
 
-    def _on_pass(self, position: int, content: Any) -> None:
+    def _on_position(self, position: int, content: Any) -> None:
         """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
         if position < self.batch_index:
             # Skipping to the saved batch counts as progress, so that it is not taken for a hang.

@@ -46,7 +46,11 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
 
     node_entries = [table[name] for name in attempt.nodes if name in table]
     last_heard_node = max(node_entries, key=lambda node_entry: node_entry.heard, default=None)
-    witness = Witness(now, now) if last_heard_node is None else _witness(last_heard_node, job.id, attempt.number)
+    if last_heard_node is None:
+        witness = Witness(still_since=now, heard=now)
+    else:
+        witness = _witness(last_heard_node, job.id, attempt.number)
+
     extended = extended_leases(absent, witness, now, restart.lease_s)
     if extended != attempt.extended:
         cluster.emit(job.id, LeasesExtended(attempt.number, sorted(extended)))
@@ -58,7 +62,7 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
     member = job.state.nodes[node]
     lost = is_lost(job.state, member)
     if node_entry is None:
-        return Absence(node, -math.inf, lost=lost)
+        return Absence(node, since=-math.inf, lost=lost)
 
     if now - node_entry.heard >= ABSENT * job.spec.restart.lease_s:
         # Remember this for `_witness`: once the node is back, it cannot vouch for the time until now.
@@ -79,7 +83,7 @@ def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
     absent until 90, it is from 90 to 100.
     """
     if not node_entry.serial:  # it has not reported on this connection yet, so the period is empty
-        return Witness(node_entry.heard, node_entry.heard)
+        return Witness(still_since=node_entry.heard, heard=node_entry.heard)
     # The time since any rank here last entered or left a collective. A rank that has had none does not count.
     still_s = min((row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.coll_seq), default=math.inf)
-    return Witness(max(node_entry.heard - still_s, node_entry.absent_at), node_entry.heard)
+    return Witness(still_since=max(node_entry.heard - still_s, node_entry.absent_at), heard=node_entry.heard)

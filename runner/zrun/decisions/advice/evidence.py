@@ -375,9 +375,10 @@ def find_gpu_steps(job: Job, failure: Failure) -> GpuSteps | None:
         for other in earlier_failures
         if other is not None and (other.code, other.step) == (failure.code, failure.step)
     ]
-    return next(
-        filter(None, (other.measurements.get("gpu_steps") for other in (failure, *reversed(same_failures)))), None
-    )
+    for candidate in (failure, *reversed(same_failures)):
+        if steps := candidate.measurements.get("gpu_steps"):
+            return steps
+    return None
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
@@ -386,12 +387,16 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
     trace = failure.traceback or ""
     workers_bytes = failure.measurements.get("workers_bytes", 0)
     is_training_data = failure.failed_read is not None and failure.failed_read["is_training"]
+    # If the rank's own peak is unknown, any workers count as large.
+    has_large_workers = workers_bytes > _LARGE_WORKERS_SHARE * (failure.peak_rss_bytes or workers_bytes)
+    # Without a traceback to say where the error was, a rank that has workers is assumed to have failed in its loader.
+    is_in_loader = "DataLoader worker" in f"{failure.message} {trace}" or (workers_bytes > 0 and not trace)
 
     signs = {
         Sign.GOT_FURTHER: repeats and _has_got_further(job, incident, failure, evidence.when),
         Sign.STEPS_HAVE_FITTED: (failure.step or 0) > _WARM_UP_STEPS,
-        Sign.LARGE_WORKERS: workers_bytes > _LARGE_WORKERS_SHARE * (failure.peak_rss_bytes or workers_bytes),
-        Sign.IN_LOADER: "DataLoader worker" in f"{failure.message} {trace}" or (workers_bytes > 0 and not trace),
+        Sign.LARGE_WORKERS: has_large_workers,
+        Sign.IN_LOADER: is_in_loader,
         Sign.IN_TRAINER: "/transformers/trainer.py" in trace,
         Sign.BAD_SAMPLE: repeats and failure.sample is not None and not is_training_data,
         Sign.NO_INODES: bool(failure.full_disks) and all("no inodes" in disk for disk in failure.full_disks),

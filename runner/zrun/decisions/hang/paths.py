@@ -42,15 +42,21 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
         position = positions.get(rank)
         if position is not None:
             module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
-            # A call that only enqueues its collective returns at once, so the rank may be past the line that made it.
-            has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
-            has_called_next = any(newest.previous is position for newest in standings[rank])
-            ran_ahead = position.on_device or has_returned or has_called_next
+            ran_ahead = _may_have_run_ahead(row, position, standings[rank])
             path = structs.replace(path, collective=position.op, module=module, ran_ahead=ran_ahead)
             if sizes_differ and rank in mismatched:
                 path = structs.replace(path, bytes=position.bytes)
         paths.append(path)
     return merge_paths(paths)
+
+
+def _may_have_run_ahead(row: RankRow, position: GroupPosition, newest_positions: Iterable[GroupPosition]) -> bool:
+    """Return whether the rank's Python code may be past the line that called the collective at `position`."""
+    # A rank that has reported an error has left the call by raising, and not by going on.
+    has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
+    has_called_next = any(newest.previous is position for newest in newest_positions)
+    # For a GPU, the call only enqueues the collective, and returns at once.
+    return position.on_device or has_returned or has_called_next
 
 
 def _find_waits(standings: Standings) -> dict[int, GroupPosition]:

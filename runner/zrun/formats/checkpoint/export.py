@@ -231,10 +231,10 @@ def _write_all(
     return sizes
 
 
-def _move_all(moves: list[_Move], sources: dict[str, OpenFile], advance: Advance) -> None:
+def _move_all(chunk_moves: list[_Move], sources: dict[str, OpenFile], advance: Advance) -> None:
     """Copy the chunks on all cores. The first error cancels the copies that have not begun, and is raised."""
     with ThreadPoolExecutor(cores(), "zrun-export") as pool:
-        pending = [pool.submit(_move, move, sources[move.chunk.file], advance) for move in moves]
+        pending = [pool.submit(_move, move, sources[move.chunk.file], advance) for move in chunk_moves]
         done, rest = wait(pending, return_when=FIRST_EXCEPTION)
         for future in rest:
             future.cancel()

@@ -23,7 +23,7 @@ from zrun.capture.variables.views.view import Kind, UnseenError, View, state_att
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded, is_wrapper
 
-_MANAGE_HOOKS: Final = ("zrun", "torch.distributed.fsdp")
+_HOOKING_PACKAGES: Final = ("zrun", "torch.distributed.fsdp")
 """The packages that add and remove hooks of their own during the training."""
 _WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
 _WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
@@ -33,27 +33,27 @@ MODULE_DEFAULTS: Final = frozenset(vars(nn.Module()))
 
 def view_storage(storage: torch.UntypedStorage, held: Mapping[int, str]) -> View:
     if id(storage) in held:
-        return View(Kind.HELD, held[id(storage)])
+        return View(Kind.HELD, shape=held[id(storage)])
     data = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
-    return View(Kind.STORAGE, [storage.nbytes(), str(storage.device)], data=data)
+    return View(Kind.STORAGE, shape=[storage.nbytes(), str(storage.device)], data=data)
 
 
 def view_tensor(value: Any, held: Mapping[int, str]) -> View:
     """Describe a tensor. Raises UnseenError if its layout is not supported."""
     members = state_attributes(value)
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
-        members |= _of_hooks(name, getattr(value, name, None) or {})
+        members |= _hooks_as_members(name, getattr(value, name, None) or {})
     if value.is_leaf:
         members["grad"] = value.grad
     if id(value) in held:
-        return View(Kind.HELD, held[id(value)], value.requires_grad, members=members)
+        return View(Kind.HELD, shape=held[id(value)], content=value.requires_grad, members=members)
 
     class_dtype_size = [name_of(type(value)), str(value.dtype), list(value.shape)]
     if is_sharded(value):
         return View(Kind.SHARDED, [*class_dtype_size, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
     if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
         shape = [*class_dtype_size, list(value.stride()), value.storage_offset(), not value.is_leaf]
-        return View(Kind.TENSOR, shape, value.requires_grad, items=[value.untyped_storage()], members=members)
+        return View(Kind.TENSOR, shape, content=value.requires_grad, items=[value.untyped_storage()], members=members)
 
     # The remaining tensors are FIXED: a resume cannot create them, and only restores the inner tensors of those that
     # the script has made. A wrapper is a subclass that keeps its data in inner tensors, such as a quantized weight.
@@ -76,7 +76,7 @@ def view_torch_object(value: Any) -> View:
         # Every nn.Module begins with many empty containers. They are left out while they are empty.
         is_default = name in MODULE_DEFAULTS and isinstance(member, (dict, set)) and not member
         if "hooks" in name and isinstance(member, dict) and name.startswith("_"):
-            members |= _of_hooks(name, member)
+            members |= _hooks_as_members(name, member)
         elif not is_default:
             members[name] = member
 
@@ -87,13 +87,15 @@ def view_torch_object(value: Any) -> View:
         members.pop("state", None)  # every optimizer's state is saved separately
     elif issubclass(kind, DataLoader):
         members.pop("_iterator", None)  # its position and its workers are saved separately
-    return View(Kind.OBJECT, name_of(kind), members=members)
+    return View(Kind.OBJECT, shape=name_of(kind), members=members)
 
 
-def _of_hooks(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
+def _hooks_as_members(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:
     """Return the script's hooks as members, with names such as `_forward_hooks[0]`.
 
     They are numbered by their order, because torch's own keys differ between processes.
     """
-    script_hooks = [hook for hook in hooks.values() if not is_in(str(getattr(hook, "__module__", "")), _MANAGE_HOOKS)]
+    script_hooks = [
+        hook for hook in hooks.values() if not is_in(str(getattr(hook, "__module__", "")), _HOOKING_PACKAGES)
+    ]
     return {f"{name}[{index}]": hook for index, hook in enumerate(script_hooks)}

@@ -76,20 +76,26 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
         if verdict.paths:  # the ranks have run different code, which skipping would only hide
             return None
         return _decide_for_step(job, attempt, failure, spec.data)
+    return _decide_for_batch(job, attempt, failure, spec.data, bad_loss=bad_loss)
+
+
+def _decide_for_batch(
+    job: Job, attempt: AttemptRecord, failure: Failure, data: Data, *, bad_loss: bool
+) -> QuarantineDecision | None:
+    """Decide for a failure on a Session's batch."""
     if failure.batch in job.quarantined:
         return None
 
-    spent = job.spent
-    if spent.poison_frame == frame_of(job, failure) and not _passed_quarantined_step(job, failure):
+    has_error_of_skipped_batch = job.spent.poison_frame == frame_of(job, failure)
+    if has_error_of_skipped_batch and not _passed_quarantined_step(job, failure):
         reason = (
             f"{_name_cause(failure)}: the next batch failed in the same way ({frame_of(job, failure)}), "
             "so no batch stays skipped"
         )
         return QuarantineDecision(reason, lift=tuple(job.quarantined))
 
-    strikes_needed = spec.data.quarantine_after
-    # The 1 is this failure, which job/end.py counts only after the decision.
-    strikes = spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    strikes_needed = data.quarantine_after
+    strikes = _count_strikes(job, attempt, failure)
     # A batch with a bad loss needs no repeat. Otherwise, `quarantine_after: 0` turns the quarantine off.
     if not bad_loss and (strikes_needed == 0 or strikes < strikes_needed):
         return None
@@ -97,7 +103,13 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     evidence = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
     if bad_loss:
         evidence = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
-    return _add_within_limit(job, spec.data, str(failure.batch), evidence)
+    return _add_within_limit(job, data, str(failure.batch), evidence)
+
+
+def _count_strikes(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
+    recorded_strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0)
+    # The 1 is this failure, which job/end.py records only after the decision.
+    return recorded_strikes + 1 + _unlocated_strike(job, attempt, failure)
 
 
 def _is_in_framework_step(failure: Failure) -> bool:
@@ -125,7 +137,7 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
         return None
 
-    strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0) + 1 + _unlocated_strike(job, attempt, failure)
+    strikes = _count_strikes(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
     # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
     if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
@@ -150,6 +162,7 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
     is_in_step = failure.kind is FailureKind.RAISED and failure.phase in {"step", "first_step"}
     # An ECHO is an error that only reports a lost peer.
     is_own_error = failure.failed_read is None and weigh(failure) is not Weight.ECHO
+    # `same_as` is a failure's signature, and `job.spent` has that of the previous failure.
     return is_skipped and is_in_step and is_own_error and verdict.same_as == job.spent.same_as
 
 
