@@ -36,6 +36,7 @@ def install(rank: "RankContext") -> None:
     from zrun.watch.process.import_hooks import when_imported
     from zrun.watch.script_hooks import script_hooks_of
 
+    # The code that runs the script calls these hooks, so that it need not import this layer.
     script = script_hooks_of(rank)
     script.extra_arguments = partial(restart_args.extra_arguments, rank)
     if env.get(env.DRILL) and rank.heartbeat is not None:

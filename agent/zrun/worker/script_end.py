@@ -6,7 +6,7 @@
     is ended by the agent                               nothing
 
 Only a command such as `zrun python tool.py` may choose its status, which zrun then passes on. In the first two cases,
-zrun may have an error of its own to report instead, such as a resume that it has refused.
+zrun may have an error of its own to report instead; see `_find_zruns_error`.
 """
 
 import contextlib
@@ -36,18 +36,23 @@ _SLOW_FLUSH_S: Final = 1.0
 
 def report_finished(rank: RankContext, status: int = 0) -> None:
     rank.over = True  # later exceptions, as in exit handlers, are not reported
-    script_kinds_of(rank).warn()
+    script_kinds_of(rank).warn()  # of job fields that have no effect on this kind of script
     errors_report.send_finished(rank, status)
 
 
 def handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
-    """Report `error` and print it as Python would. Return the exception that ends the process."""
+    """Report `error` and print it as Python would. Return the exception that ends the process.
+
+    `error` may also be the SystemExit of `sys.exit`. `host` knows whether the script has run a launcher, like torchrun.
+    """
     zruns_error = _find_zruns_error(rank, host, error)
     if zruns_error:
+        # `_report_exit` removes zrun's frames only from the error that it gets, but the script's is the one printed.
         error.__traceback__ = without_our_frames(error)
     retry_if_interrupted(partial(_report_exit, rank, zruns_error or error))
 
     if isinstance(error, SystemExit):
+        # If zrun has reported an error, the process must fail even after `sys.exit(0)`.
         return SystemExit(error.code or 1) if zruns_error else error
 
     try:
@@ -69,7 +74,11 @@ def _has_finished(error: BaseException) -> bool:
 
 
 def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
-    """Return the error to report in place of the script's outcome, if any."""
+    """Return the error to report in place of the script's outcome, if any.
+
+    A restarted script may decline to train, for example because its output folder exists. `refusal` then returns an
+    error that has zrun remove the obstacle and start the script again.
+    """
     if _has_finished(error):
         return script_hooks_of(rank).refusal(error)
     if errors_report.is_failure(error):
@@ -79,6 +88,7 @@ def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> Ba
 
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:
+    # Hide zrun's frames from the tracebacks: those that started the script, and those of its hooks in libraries.
     error.__traceback__ = without_our_frames(error)
     for chained_error in errors_report.chain(error):
         hook_frames.remove_from(chained_error)
@@ -99,14 +109,14 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     if rank.heartbeat is None:
         return  # there is no agent, and Python flushes them at exit
     rank.over = True
-    recorder_of(rank).flush()
+    recorder_of(rank).flush()  # the rank's metrics
     # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
     with contextlib.suppress(Exception):
         flush = _start_flush()
         flush.join(_QUICK_FLUSH_S)
         if flush.is_alive():
             errors_report.send(rank, error, final=False)
-            rank.note(RankEventKind.LEAVING)
+            rank.note(RankEventKind.LEAVING)  # marks that report as fatal
             flush.join(_SLOW_FLUSH_S)
 
 

@@ -8,7 +8,8 @@ takes the job's status from the first source that applies:
 3. The last known status in verdict.json, with an explanation of why no coordinator answers.
 
 A Slurm batch job may yet continue a run that has no coordinator, or that was preempted or has failed. For such a run,
-Slurm is asked too. The resulting `Standing` (slurm_standing.py) amends the status.
+Slurm is asked too. The resulting `Standing` (slurm_standing.py) amends the status. It `is_held` for as long as the
+Slurm job may continue the run.
 
 Jobs can be nested. In `zrun bash train.sh`, the *command* is a job, and so is each torchrun *launch* in the script. The
 launch's registry entry names the command's job as its `host`.
@@ -161,8 +162,8 @@ class Target:
         For a run in a Slurm job, `standing.apply` overrides the stored status. For example:
 
             verdict.json   Slurm job                       result
-            PREEMPTED      back in the queue               PENDING and `live`, because Slurm *holds* the run
-            RUNNING        running, but cannot be reached  the same, with the `condition` UNKNOWN (Phase.ACTIVE)
+            PREEMPTED      back in the queue               PENDING and `live`
+            RUNNING        running, but cannot be reached  PENDING and `live`, but displayed as UNKNOWN
             none           cancelled in the queue          STOPPED
         """
         if self.coordinator or slurm_record.read(self.folder) is None:
@@ -172,6 +173,7 @@ class Target:
             status = self._status_without_slurm()
         except NotAllowedError:  # the old address now belongs to another job's coordinator, which rejects our token
             status = self._stored_status()
+        # A coordinator's answer stands, except in the two states after which Slurm may requeue the job.
         if status["live"] and status["state"] not in {JobState.PREEMPTED, JobState.FAILED}:
             return status
 
@@ -181,8 +183,10 @@ class Target:
         stored = self._stored_status()  # the run may have moved on while Slurm was asked
         status = standing.apply(stored)
         if not standing.is_held and status["state"] != stored["state"]:
+            # The end of the Slurm job has ended the run, as after `scancel`.
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:
+            # The Slurm job is running, so say why its coordinator may not answer.
             status["hint"] = self.crash_loop() or self._hint_if_on_other_host()
         return status
 

@@ -25,12 +25,14 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
     instead, if the baseline shows that the script does not change it in between.
     """
     check = Check(why_not="no restart has resumed from a step that the run has on record")
+    # Both map (attempt, rank, step) to a state, which has a digest for each value's name.
     before_updates = disturbed.before_updates()
     after_updates = {(record.attempt, record.rank, record.step): record.state for record in disturbed.steps}
     unchanged = _unchanged_between_steps(baseline)
 
     left_out: set[str] = set()
     for attempt, rank in sorted(disturbed.pids):
+        # Each element is (step, name, digest).
         values = list(_first_values(before_updates, attempt, rank, disturbed.resumed_at(attempt)))
         if values:
             # The resumed rank may lack a value, such as an average that the script creates only after its first step.

@@ -1,13 +1,12 @@
-"""A job file's side of `choose_run`: compares a launch with the runs of its name, and records it.
+"""Compares the launch of a job file with the earlier runs of its name, so that `choose_run` can pick one to continue.
 
-An edit of the file changes a training, whereas the command line selects one, as in a sweep. So a run belongs to another
-training if it was launched with other arguments, or if an edit has replaced its script, settings file or output folder.
+A user who edits the file usually wants to continue the same training with a change. One who passes other arguments
+usually wants another training, as in a sweep. So does one whose edit replaces the script, a settings file or the output
+folder.
 
 Other arguments may be harmless, but only the script can tell. The launch starts a new run, which leaves the old one
 untouched. If Trainer or Lightning then begins the old run's training, a rank ends the new run, and the launch continues
-the old one (formats/other_runs.py).
-
-The new run is then said to have *given way* to the old one.
+the old one (formats/other_runs.py). The new run is then said to have *given way* to the old one.
 
 `JobFile` is the launch. Its caller uses `choose`, prepares the chosen run, and then calls `record`. `JobFileRun` is one
 earlier run, and its `relation` is the result of the comparison. Typical cases are:
@@ -17,7 +16,7 @@ earlier run, and its `relation` is the result of the comparison. Typical cases a
     OTHER     `zrun launch job.yaml -- --lr 0.2`, or job.yaml now names another script
 
 With `--on slurm`, the launch happens at least twice: first as the *submission*, which creates the run and calls sbatch,
-and then in each allocation. The `restarts` in a run's Slurm record is None until an allocation has begun the run.
+and then in each allocation.
 """
 
 import os
@@ -94,6 +93,7 @@ class JobFile:
         # Inside a Slurm job that zrun has submitted, the submission has chosen the run already.
         if self.slurm is not None and (folder := slurm_runs.find_submitted(self.runs_dir)):
             record = slurm_record.read(folder)
+            # `restarts` is None until an allocation has begun the run.
             has_begun = record is not None and record["restarts"] is not None
             return choose_submitted(StoredRun(folder), self.slurm, has_begun=has_begun)
         return choose_run(self.request(), self.past_runs())
@@ -114,7 +114,7 @@ class JobFile:
         return run.job if run is not None and is_unfinished(run) else None
 
     def record(self, folder: RunFolder, *, is_new: bool, is_submitted: bool = False) -> None:
-        """Record this launch, and tell a new run's ranks which unfinished trainings they may turn out to be."""
+        """Record this launch in `folder`. `is_submitted` says that it runs in an allocation of `--on slurm`."""
         # An allocation leaves the submission's record alone, because the next submission is compared with that.
         if not is_submitted:
             self.additions.write(folder)
@@ -124,6 +124,7 @@ class JobFile:
             return
 
         earlier = self.past_runs()
+        # In a Slurm array, each task continues only its own runs.
         task_runs = runs_of_task(self.slurm, earlier)
         # Only the newest run in each output folder is offered.
         last_writers: dict[str, JobFileRun] = {}
@@ -152,14 +153,17 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def standing(self) -> Standing | None:
-        """Where the run stands with a Slurm job that keeps it from this launch; None if no job does."""
+        """The status of the Slurm job that occupies the run, so that this launch cannot have it; None if it is free."""
         standing = slurm_queue.look_up(self.folder)
         if standing is None:
             return None
+        # Slurm cannot be asked about a run of another cluster. The user takes such a run over with `--resume=ID`.
         if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
-            return None  # the only way to move a run from a cluster that cannot be asked from here
-        # `is_held` covers any Slurm job that may still continue the run. `is_reserved` leaves out a running batch
-        # script of the user's own. Such a script may submit its successor before it ends, which must get the run.
+            return None
+
+        # A submission yields to any Slurm job that may still continue the run (`is_held`). Other launches do not yield
+        # to a running batch script of the user's own (`is_reserved`), because such a script may submit its successor
+        # before it ends, and the successor must get the run.
         is_taken = standing.is_held if self.job_file.request().submits else standing.is_reserved
         return standing if is_taken else None
 
@@ -188,8 +192,10 @@ class JobFileRun(StoredRun):
         """Whether this launch repeats the run's training, changes it, or is another one."""
         if not self.differences:
             return Relation.SAME
+        # The user has edited the file and submits it again, while the first Slurm job is queued or running. That job
+        # goes on as it was submitted, so this is a second training, unless both would save to the same place.
         if self.standing is not None and self.job_file.request().submits and not self._has_shared_output():
-            return Relation.OTHER  # Slurm runs it as it was submitted, so an edit makes a second job
+            return Relation.OTHER
         if not (read_verdict(self.folder)["attempts"] or self.is_live):
             return Relation.CHANGED  # it has never started, so it has nothing to lose
         if set(self.job_file.spec.allow_changed) - set(read_spec(self.folder)["allow_changed"]):
@@ -268,6 +274,7 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def _record(self) -> JobFileRecord | None:
+        """What the command line and the shell had added for the run; None if it has no record of that."""
         return job_file_record.read(self.folder)
 
     @cached_property
@@ -313,9 +320,11 @@ class JobFileRun(StoredRun):
             # The same path is only spelled differently now, or it is the working directory or a folder above that.
             if path in new_paths or Path(spec.workdir).is_relative_to(path):
                 continue
+            # A shell script counts as used, although the ranks have no record of reading it.
             is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
             if is_used and path.exists():  # otherwise it was only renamed
                 return True
+            # The value may be a part of the output folder's name, unless the job still names that folder outright.
             if Path(self.output_folder) not in new_paths and self._is_output_named_after(value):
                 return True
         return False
@@ -334,7 +343,8 @@ class JobFileRun(StoredRun):
     def _is_output_named_after(self, value: str) -> bool:
         """Whether the path of the run's output folder contains this value.
 
-        A script may build its folder from an argument, as in out/lr-0.1. If this errs, a rank will find that out.
+        A script may build its folder from an argument, as in out/lr-0.1. After a match by chance, the new run can still
+        give way to this one.
         """
         name = self.output_folder.removeprefix(self.job_file.spec.workdir)
         # The value must not be a piece of a longer number: 0.1 is in `lr-0.1`, but not in `lr-0.15`.

@@ -66,9 +66,6 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
 
     The answer is CERTAIN, NONE, IF_LOADED (the script has a checkpoint, but may not load it), or IN_LAUNCHES (the run
     is a command whose launches have runs of their own).
-
-    The verdict's resume point has the `source` of the state, or the `obstacle` to a resume. It may be missing or out of
-    date if zrun was killed, or if an older release wrote the verdict.
     """
     verdict = read_verdict(folder)
     resume_point = verdict["resume_point"]
@@ -82,6 +79,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     if verdict["state"] not in FINAL and not (resume_point or script_checkpoint) and _has_script_saved(folder):
         return SavedWork.IF_LOADED  # zrun was killed, as at the loss of its node
 
+    # Without a resume point, count on the script's checkpoint, unless the script is known to have ignored it.
     if resume_point is None:
         return SavedWork.CERTAIN if script_checkpoint and script_checkpoint["use"] != "ignored" else SavedWork.NONE
     # With these obstacles the script has a checkpoint, but zrun cannot make it load that.
@@ -109,7 +107,7 @@ def _has_checkpoint(folder: RunFolder) -> bool:
     if isinstance(directory, ObjectPath):
         return True
     try:
-        # A finished draft has all its files and lacks only the commit, which any process can make up for.
+        # A *draft* is an uncommitted checkpoint. A finished one has all its files, and the next attempt commits it.
         return manifest.newest_complete(directory) is not None or bool(drafts.find_finished(directory, folder.job))
     except OSError:
         return True
@@ -136,8 +134,8 @@ def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
 def was_killed_by_slurm(folder: RunFolder) -> bool:
     """Whether Slurm has ended the allocation of the run's last launch, or requeued it.
 
-    All its processes are then known to be gone. That matters even for a run with a verdict, because a node that was
-    lost just before the verdict would otherwise keep its place in the job.
+    All its processes are then known to be gone, so a resume need not wait for its nodes. That matters even for a run
+    that has ended, because a node that was lost just before the end would otherwise still count as part of the job.
     """
     last_job = read_slurm_job(folder)
     if last_job is None:

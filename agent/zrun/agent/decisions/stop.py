@@ -40,7 +40,11 @@ SAVE_WAIT_S: Final = 60.0
 
 
 def wanted_ending(state: NodeState) -> Ending | None:
-    """Return how the local processes should be stopped, or None if they should keep running."""
+    """Return how the local processes should be stopped, or None if they should keep running.
+
+    `order` is what the coordinator wants, and `record` describes the attempt on this node. So `order.ending` is a
+    requested stop, and `record.ending` is the one that is already under way, if any.
+    """
     order = state.order
     record = state.record
     if state.doing == Doing.IDLE:
@@ -64,6 +68,7 @@ def wanted_ending(state: NodeState) -> Ending | None:
     ordered_attempt = order.run.attempt if order.run is not None else order.attempt
     if ordered_attempt > record.attempt:
         return Ending(End.KILL, 0.0, f"replaced by attempt {ordered_attempt}")
+    # An order to neither run nor end an attempt means that the node should be idle.
     if order.run is None and order.ending is None and record.ending is None:
         return Ending(End.TERM, IDLE_TERM_S, order.why or "the coordinator requested a stop")
     return record.ending
@@ -75,7 +80,7 @@ def cut_off(state: NodeState, why: str, unix: float) -> None:
     if state.doing in (Doing.IDLE, Doing.FINISHED) or record.cut_off:
         return
     record.cut_off = why
-    record.lost_launch = None
+    record.lost_launch = None  # drop a failure to launch that was being held back, since the partition replaces it
     if state.doing != Doing.STOPPING and record.failed_at is None:
         record.node_failure = Failure(rank=-1, node=state.node, kind=FailureKind.NODE, at=unix, message=why)
 
@@ -112,7 +117,8 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
         negotiate_step = drive_common if state.has_peers else drive_stop
         negotiate_step(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
-        # `hold_s` has let the ranks reach a save of the script's own that was due.
+        # If the script's own next save is due soon, the signal waits `hold_s` for it, unless a rank has failed.
+        # `failing=False` leaves out exceptions that are still propagating, which the script may yet catch.
         _term(state, living, ending)
 
 
@@ -142,10 +148,12 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     grace_s = max(record.ending_until - state.now, LAST_GRACE_S)
     record.termed_at = state.now
     record.kill_at = state.now + grace_s
-    # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it.
+    # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it. So first write a request
+    # of the kind END there, which needs no step. `state.out` lists the actions that the agent is to carry out.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, grace_s, ending.why))
 
+    # A script that saves for itself gets the signal that zrun has received, since its handler may save on that one.
     zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
     signal_name = "TERM" if zrun_saves else ending.signal
     # WARNED means that the scheduler's warning signal has already reached a rank directly.

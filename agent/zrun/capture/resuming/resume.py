@@ -1,5 +1,7 @@
 """Has the ranks agree on which state of the loop to load, and on whether it came back exactly.
 
+The loop is a script's plain training loop, whose variables zrun has saved together with its models and optimizers.
+
 To *refuse* a resume is to end the attempt, so that the next one leaves the resume to the script. The `Tracker` follows
 the script's own checkpoints.
 """
@@ -51,12 +53,13 @@ class LoopResume:
         except RefusalError as changed:
             self.refuse(changed)
 
-        # The newest state counts only if it bears the id of this plan's training.
         ranks = self._sequence.open()
+        # The newest state counts only if it bears the id of this plan's training.
         newest = self._sequence.newest
         newest_values = newest.run_state if newest is not None else {}
         state = newest_values if newest_values.get("training") == self.plan.training else None
 
+        # Rank 0 decides for all. It has an objection if zrun has no state, or the script's checkpoint is much newer.
         decision = choice.weigh_own_checkpoint(self._tracker, state) if self._rank.rank == 0 else None
         objection, needs_restart = ranks.broadcast_from_rank_zero(decision)
         if objection is None:
@@ -64,9 +67,12 @@ class LoopResume:
             self.values = newest_values
             return True
 
+        # The objection is not `lasting`: it concerns only the existing states, so zrun may save this loop again.
         declined = RefusalError(objection, lasting=False)
+        # If the script must start again to be given its own checkpoint, the attempt ends here.
         if needs_restart:
             self.refuse(declined)
+        # Otherwise the script runs on, and later attempts learn of the objection from this record.
         refusal.record(declined)
         if self._rank.rank == 0:
             self._rank.say(f"the loop does not resume from zrun's state, because {objection}")
@@ -76,9 +82,11 @@ class LoopResume:
         """Load the chosen state into the script's models and optimizers. Collective."""
         saver = self._sequence.saver
         try:
-            # The state must be this training's. No total of steps is given, and the rank serves as the data rank.
+            # The arguments are the values that the state must have, the total of steps (unknown here), the parallel
+            # strategy, and the data-parallel rank.
             restored = saver.restore({"training": self.plan.training}, None, components.strategy, self._rank.rank)
         except CheckpointError as error:
+            # A state that does not fit the script is refused. Other errors, such as missing frozen weights, pass on.
             if error.code in NOT_RESTORABLE and not isinstance(error, FrozenMissingError):
                 raise RefusalError(f"the models or optimizers are not as they were saved ({error})") from None
             raise
@@ -92,10 +100,14 @@ class LoopResume:
         self._tracker.resumed_elsewhere()
 
     def settle(self, differences: Mapping[Part, str]) -> bool:
-        """Return whether the resume is exact on all ranks. If it is not, refuse it or report a risk. Collective."""
-        of_ranks = self._sequence.open().distinct(differences)
-        # In reverse, so that the lowest rank's reason for each part remains.
-        reasons = {Part(part): reason for of_rank, _ in reversed(of_ranks) for part, reason in of_rank.items()}
+        """Return whether the resume is exact on all ranks. If it is not, refuse it or report a risk. Collective.
+
+        `differences` has a sentence for each part, such as Part.WEIGHTS, that is not as before on this rank.
+        """
+        # This gathers pairs of (differences, the lowest rank that has them), in the order of those ranks.
+        gathered = self._sequence.open().distinct(differences)
+        # They are merged in reverse, so that the lowest rank's reason for each part remains.
+        reasons = {Part(part): reason for of_rank, _ in reversed(gathered) for part, reason in of_rank.items()}
         if not reasons:
             return True
         try:
@@ -106,6 +118,7 @@ class LoopResume:
         return False
 
     def compare_next_steps(self, components: LoopComponents) -> None:
+        """Have the rank's verifier measure the next steps, and collect their differences in `repeats`."""
         on_device = any(not parameter.is_cpu for parameter in components.parameters().values())
         self.repeats = LoopSteps(self._rank, self.values["step"], self.values["attempt"], on_device=on_device)
         verifier_of(self._rank).repeats = self.repeats
@@ -113,12 +126,14 @@ class LoopResume:
     def check_repeated_step(self, repeats: LoopSteps, step: int) -> None:
         """Act on the comparison of a repeated step with the earlier attempt.
 
-        This is collective, because one rank's other random numbers change the weights of all.
+        This is collective, because if one rank draws other random numbers than before, the weights of all change.
         """
         if not self.settle(repeats.differences):
+            # The difference has been reported, so all comparing ends.
             self.repeats = None
             verifier_of(self._rank).repeats = None
         elif step >= repeats.last_step:
+            # The ranks have nothing more to settle. The verifier keeps `repeats`, to compare later steps' samples.
             self.repeats = None
             if repeats.agreed and self._rank.rank == 0:
                 steps = "1 repeated step" if repeats.agreed == 1 else f"{repeats.agreed} repeated steps"

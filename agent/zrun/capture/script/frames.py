@@ -34,7 +34,7 @@ class Scope:
     variables: Mapping[str, Any]
     assign: Callable[[dict[str, Any]], object]
     late: frozenset[str] = frozenset()
-    """The variables that the training loops assign. After a restart's set-up, they may be missing or differ."""
+    """The variables that the training loops assign. In a restarted script, they may at first be missing or differ."""
     position: int | None = None
     """For a suspended generator, the offset of its current instruction."""
 
@@ -45,8 +45,9 @@ class Scope:
 def data_of_class(kind: type) -> dict[str, Any]:
     """Return the attributes of a class other than its methods and properties."""
     members = vars(kind).items()
+    # Methods and properties are descriptors, which have `__get__`.
     data = {name: member for name, member in members if not is_special(name) and not hasattr(type(member), "__get__")}
-    data.pop("_abc_impl", None)
+    data.pop("_abc_impl", None)  # the cache of an abstract base class
     return data
 
 
@@ -58,6 +59,7 @@ def scope_of_class(kind: type) -> Scope:
     """
     variables = data_of_class(kind)
     for name, member in vars(kind).items():
+        # Take the function out of a property, staticmethod or classmethod.
         method: Any = member.fget if type(member) is property else member
         method = method.__func__ if type(method) in {staticmethod, classmethod} else method
         is_assigned = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
@@ -136,8 +138,11 @@ def is_special(name: str) -> bool:
 def _exchange(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
     """Assign `changes` to a frame's variables, and return a copy of all of them.
 
-    Before Python 3.13, a function's `f_locals` is only a copy, which `PyFrame_LocalsToFast` writes back.
+    Before Python 3.13, a function's `f_locals` is only a copy, which `PyFrame_LocalsToFast` writes back. It is also the
+    dict that `locals()` returns. So after `config = locals()`, refreshing or clearing it would change the script's
+    `config`, and this raises RefusalError instead.
     """
+    # CO_OPTIMIZED marks a function. In a module or a class's body, `f_locals` is the real namespace.
     is_copy = _COPIES_VARIABLES and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
     if is_copy and (line := _line_that_keeps_locals(frame.f_code, frame.f_code.co_filename)):
         place = syntax.describe_line(frame.f_code.co_filename, line)
@@ -157,11 +162,13 @@ def _line_that_keeps_locals(code: CodeType, file: str) -> int:
     """Return a line that assigns the result of `locals()` or passes it on, or 0 if there is none."""
     if {"locals", "vars"}.isdisjoint(code.co_names):
         return 0
+    # If the source does not have this function, an empty statement takes its place, and nothing is found.
     for node in ast.walk(syntax.source_of(file).scope_of(code) or ast.Pass()):
         kept: list[ast.expr] = []
         if isinstance(node, ast.Assign):
             kept = [node.value]
         elif isinstance(node, ast.Call):
+            # A keyword without `arg` is `**locals()`, which passes on only a copy.
             kept = [*node.args, *(keyword.value for keyword in node.keywords if keyword.arg)]
         if calls := list(filter(liveness.is_call_of_locals, kept)):
             return calls[0].lineno

@@ -1,4 +1,7 @@
-"""Leaves out the computation of a Trainer's step that the job has quarantined."""
+"""Skips the forward and backward passes of a Trainer's step that has kept failing in earlier attempts.
+
+`BadSteps` says which steps those are. Trainer still reads their batches, and counts them as steps.
+"""
 
 import math
 from collections.abc import Callable
@@ -25,17 +28,23 @@ def training_step(steps: BadSteps, original: Callable[..., Any], trainer: Any, /
     if not steps.skips():
         return steps.compute(partial(original, trainer, *args, **kwargs), trainer.args.device)
 
-    loss = steps.leave_out(trainer.args.device)
-    if trainer.is_deepspeed_enabled:  # its update is part of the backward pass
+    loss = steps.leave_out(trainer.args.device)  # a tensor with the value 0
+    if trainer.is_deepspeed_enabled:
+        # DeepSpeed updates during the backward pass, which is skipped. So its step count and its scheduler must be
+        # advanced here, once per step: `sync_gradients` is true for the last micro-batch.
         if trainer.accelerator.sync_gradients:
             count_skipped_step(trainer.model_wrapped)
         return loss
 
-    # Trainer still steps the optimizer, which changes nothing without gradients.
-    if callable(getattr(trainer.optimizer, "train", None)):  # a schedule-free one refuses a step after an evaluation
+    # Trainer still steps the optimizer, which changes nothing without gradients. But a schedule-free optimizer raises
+    # if an evaluation has left it in eval mode, so call its `train()`, as the original method does.
+    if callable(getattr(trainer.optimizer, "train", None)):
         trainer.optimizer.train()
-    if (scaler := trainer.accelerator.scaler) is not None:  # it refuses a step without gradients, but skips an overflow
-        scaler.scale(loss)  # this creates its scale, if the attempt has resumed right here
+
+    # A GradScaler raises at a step without any gradient, but skips one whose gradients have overflowed. So give one
+    # weight an infinite gradient.
+    if (scaler := trainer.accelerator.scaler) is not None:
+        scaler.scale(loss)  # the scaler is initialized by its first `scale`, and this may be the attempt's first step
         weights = (weight for group in trainer.optimizer.param_groups for weight in group["params"])
         weight = next(weight for weight in weights if weight.requires_grad)
         weight.grad = torch.full_like(weight, math.inf)

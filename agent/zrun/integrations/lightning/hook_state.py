@@ -17,7 +17,7 @@ _LIGHTNINGS_OWN: Final = frozenset(
     f"trainer.{name}"
     for name in ("fit_loop", "validate_loop", "test_loop", "predict_loop", "_train_start_time", "_last_val_time")
 )
-"""The trainer's attributes that would pass for the script's state. LoopState saves the loops."""
+"""The trainer's attributes that change during training, but are not the script's state. LoopState saves the loops."""
 
 
 def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attributes:
@@ -28,12 +28,14 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
     collators = [getattr(loader, "collate_fn", None) for loader in loaders]
 
     def owners() -> dict[str, Any]:
-        _, *submodules = trainer.lightning_module.named_modules(prefix="module")
+        """Return the objects to search, by names such as "EarlyStopping", "module.encoder" and "trainer"."""
+        _module_itself, *submodules = trainer.lightning_module.named_modules(prefix="module")
         roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
         return by_class(roots) | dict(submodules) | {"trainer": trainer, "trainer.state": trainer.state}
 
     datasets = [getattr(loader, "dataset", None) for loader in loaders]
-    # A DataLoader is left out by its class. Listing it would keep its persistent workers alive after a reload.
+    # The search skips every DataLoader anyway. A reference to one in `known` would keep its persistent workers alive
+    # after Lightning has replaced the loader.
     other_loaders = [loader for loader in loaders if not isinstance(loader, DataLoader)]
     return Attributes(
         owners,
@@ -47,7 +49,10 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
 class HookState:
     """Saves the counters of each ModelCheckpoint with the model, and owns the `attribute_state` that saves the rest.
 
-    Create it after `on_train_start`. Loading only keeps the state, and `restore` applies it.
+    Create it after `on_train_start`. `load_state_dict` only keeps the state, and `restore` applies it.
+
+    `loaders` and `known` are as for `find_attributes`. `loaded` lists the attributes that Lightning has set from its
+    own checkpoint, which must be saved even if training never changes them.
     """
 
     def __init__(
@@ -76,19 +81,22 @@ class HookState:
         self._saved = state
 
     def restore(self, *, final: bool, finished: bool = False) -> None:
-        """Apply the loaded state. The driver repeats this after each hook that runs again, until the `final` call.
+        """Put the loaded state into the objects.
+
+        A resume runs Lightning's start hooks again, which may reset that state. So driver.py calls this after each of
+        them, and the last time with `final`.
 
         If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
         """
         self._convert_old_format()
 
-        # These loaded records are edited in place, and `apply` then puts them into the objects. A callback's record is
-        # like {"state": {"best_model_path": ..., ...}}.
+        # AttributeState has loaded one record for each attribute, and `apply` below puts them into the objects. The
+        # name SELF stands for an object's state_dict(): {"ModelCheckpoint.self": {"state": {"best_model_path": ...}}}.
         records = self.attribute_state.restored
         for name, saver in self._model_checkpoints().items():
-            # This key holds the callback's own `state_dict()`, whose paths may be in an earlier attempt's folder.
             record = records.get(f"{name}.{SELF}", {})
             if "state" in record:
+                # The paths in this state may be in an earlier attempt's folder.
                 record["state"] = moved_folder.carry_over(self._trainer, saver, record["state"])
                 vars(saver).update(self._saved["counters"].get(name, {}))
         self.attribute_state.apply(final=final, quiet=finished)

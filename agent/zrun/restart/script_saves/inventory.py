@@ -47,6 +47,7 @@ def describe_difference(before: Inventory, now: Inventory) -> str:
     """Name the files that were added, changed and removed, or return "" if there are none."""
     added = now.keys() - before.keys()
     differences = {
+        # A new folder is named without its contents.
         "added": sorted(name for name in added if name.rpartition("/")[0] not in added),
         "changed": sorted(name for name in before.keys() & now.keys() if before[name] != now[name]),
         "removed": sorted(before.keys() - now.keys()),

@@ -42,13 +42,17 @@ class FinishedSaves:
     last_at: float = 0.0
     """The monotonic time at which the last one was seen to be finished."""
     interval_s: float = 0.0
+    """The time between the last save and the one before."""
 
 
 class Tracker:
-    """Owns those parts, passes the script's file operations to their `listeners`, and tells them of its progress.
+    """Creates the parts that follow the script's saves, and tells them of its file operations and its progress.
 
-    They run under `guard`, which turns an error into a warning, and `paused`, so that their own file operations are not
-    taken for the script's.
+    The hooks call `report` before each file operation, `before_update` before each update of the weights, and
+    `step_counted` after each step.
+
+    The parts run under `guard`, which turns an error into a warning, and under `paused`, so that their own file
+    operations are not taken for the script's.
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
@@ -56,21 +60,24 @@ class Tracker:
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
         self.entries = shield.without_undone(ledger.earlier())
-        """The ledger's entries of the earlier attempts."""
+        """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._backups = Backups(rank, run_dir / kept_files.STORE)
+        """Keeps earlier files that the script is about to overwrite or delete."""
         self._thread = threading.local()
         self._training = training_of(rank)
         verifier = verifier_of(rank)
 
         self.handover = Handover(rank, ledger, self.entries, self._backups.folder)
         """Passes a restarted script its checkpoint."""
+        # The evidence is which checkpoints this process and the others have read.
         evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier)
         self.output = EarlierOutput(rank, ledger, self.entries, self.handover, evidence.checkpoints)
-        """Renames an output folder whose existence makes the set-up fail, until the set-up `is_over`."""
+        """Renames an output folder whose existence makes the set-up fail. Its `is_over` marks the end of the set-up."""
         self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.output)
         """Decides whether the script has loaded its checkpoint. It may first take a few steps, a *warm-up*."""
+        # The check of the restored state and the count of steps both depend on what the script has loaded.
         verifier.follow_script_saves(evidence.references, self.resumption, self.paused)
         optimizer_steps_of(rank).follow_resume(self.resumption)
         self._uncounted = UncountedSaves(rank, ledger, self.entries)
@@ -81,8 +88,11 @@ class Tracker:
         self.ignored = [run.audit, run.batches]
         """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
         self.recorder = SaveRecorder(rank, ledger, self.resumption, earlier=self.earlier, ignored=self.ignored)
+        """Decides which new files belong to a save, and to that of which step."""
         self.finished_saves = FinishedSaves()
         self._removed = RemovedSaves(rank, ledger, self.entries)
+        """Keeps the saves that a restarted script's set-up removes, so that they can be put back."""
+        # This part updates `earlier` and the recorder's files as the script writes, renames and deletes.
         operations = FileOperations(
             rank,
             ledger,
@@ -129,7 +139,7 @@ class Tracker:
     # The script's progress
 
     def set_up_passed(self) -> None:
-        """Call before zrun or a framework looks for a checkpoint to resume from. The first update counts too."""
+        """End the set-up. Call it before zrun or a framework looks for a checkpoint, or else at the first update."""
         if not self.output.is_over and self.active:
             with self.guard, self.paused():
                 self.output.set_up_passed()
@@ -138,21 +148,22 @@ class Tracker:
         """Note that zrun has restored its own state, and put back the saves that the set-up has removed."""
         self.resumption.resumed_elsewhere()
         with self.guard, self.paused():
-            if returned := self._removed.put_back(self._training.step):
+            if restored_paths := self._removed.put_back(self._training.step):
+                # These count as files of earlier attempts again. The ledger has what was known of them.
                 files = history.replay(shield.without_undone(self.ledger.read()))
-                self.earlier.update({path: files[path] for path in returned if path in files})
+                self.earlier.update({path: files[path] for path in restored_paths if path in files})
 
     def before_update(self, _optimizer: object) -> None:
-        """End the set-up, follow a warm-up, and record which saves the training has continued from.
-
-        A rank that has completed another step has finished its save, and so have those that it trains with.
-        """
+        """End the set-up, follow a warm-up, and record which saves are finished."""
         if not self.output.is_over:
             self.set_up_passed()
         if self.resumption.needs_updates and self.active:
             with self.guard, self.paused():
                 self.resumption.before_update()
 
+        # `open_steps` has the steps whose saves may be unfinished. Say that the rank has saved after step 100. Once it
+        # has completed step 101, that save is finished, here and on the ranks that it trains with. The entry
+        # "continued" records that.
         if not self.recorder.open_steps:
             return
         for step in self.recorder.training_continues():
@@ -185,11 +196,13 @@ class Tracker:
             return None
         if resumption.has_resumed():
             return True
+        # A script without countable steps has read its earlier files. zrun cannot tell whether that was a resume.
         return None if self._uncounted.were_read and not self._training.step else False
 
     def preserve(self, path: Path, attempt: int) -> Path:
-        """Copy a file as that attempt has left it, unless it has a copy, and return that. Raises OSError."""
+        """Keep a copy of a file as `attempt` has left it, unless one exists. Return the copy's path. Raises OSError."""
         place = self._backups.place_of(path, attempt)
+        # `locate` finds the file even if zrun has renamed its output folder.
         copy = kept_files.keep(self.output.locate(path), [place], kept_files.copy)
         self.earlier.pop(path, None)
         return copy

@@ -1,7 +1,4 @@
-"""Words the differences between the steps that a resumed Session repeats and their records from the previous attempt.
-
-`RepeatedSteps` compares the parts that have `tolerances`, and passes each step's result to `judge`.
-"""
+"""Reports a risk if a step that a resumed Session repeats differs from its record of the previous attempt."""
 
 from typing import Final
 
@@ -23,6 +20,13 @@ _RISKS: Final = {
 
 
 class SessionSteps(RepeatedSteps):
+    """Chooses what is compared in a Session's repeated steps, and words the differences.
+
+    Say that attempt 1 failed in step 103, and attempt 2 has `resumed` from step 100. `records` has what attempt 1
+    measured, by step. From step 101 on, the base class compares each part of a record that has an entry in
+    `tolerances`, and passes the result to `judge`. `on_device` says that the training runs on an accelerator.
+    """
+
     def __init__(
         self,
         rank: RankContext,
@@ -42,10 +46,15 @@ class SessionSteps(RepeatedSteps):
         dataset = getattr(loader, "dataset", None)
         is_stream = isinstance(dataset, IterableDataset) or getattr(loader, "kind", "") == "stream"
         self.stream = dataset if is_stream else None
+        """The dataset if it is read as a stream, and otherwise None."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
+        """Return the risk for the first value that differs, or else whether the step confirms the resume."""
+        # `changes` lists the values that differ, such as "loss", and `causes` their parts, such as Part.LOSSES.
+        # The base class handles a step without differences, and one in which the loss scaler is the first to differ.
         if not comparison.changes or comparison.causes[0] is Part.SCALER:
             return super().judge(comparison)
+
         if comparison.changes[0].name == "batch" and self.stream is not None:
             return stream_differs(self.stream, f"in step {comparison.step}")
         risk, subject = _RISKS[comparison.changes[0].name]

@@ -57,7 +57,10 @@ def _is_standard(hook: Any) -> bool:
 
 
 class CustomState:
-    """The state_dict() of `owner`, without the entries named in `standard`."""
+    """Saves and restores the state_dict() of `owner`, which is a module or an optimizer.
+
+    `standard` has the keys to leave out: those of a module's parameters and buffers, which are saved elsewhere.
+    """
 
     def __init__(self, name: str, owner: Any, standard: Collection[str] = ()) -> None:
         self.key = f"custom/{name}"
@@ -68,7 +71,8 @@ class CustomState:
     def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:
         """Add the state to `shards` and `values`, and return the reasons why parts of it are missing.
 
-        `known` is the result of `by_location` for the tensors that are saved already.
+        `shards` are the checkpoint's tensors, and `values` its JSON data. `known` maps the memory location of each
+        tensor that is saved already to its name; see `by_location`.
         """
         entries: list[Any] = []
         references: dict[str, str] = {}
@@ -82,15 +86,17 @@ class CustomState:
         for entry, value in state.items():
             if entry in self._standard:
                 continue
+            # `encode` returns JSON with a name in the place of each tensor, and adds those tensors to this dict.
             tensors: dict[str, torch.Tensor] = {}
             try:
                 entries.append([encode(entry, self.key), encode(value, f"{self.key}/{entry}", tensors)])
             except CheckpointError as error:
+                # The user knows the owner's name, but not the prefix "custom/".
                 problems.append(str(error).replace(self.key, self._name, 1))
                 continue
             for name, tensor in tensors.items():
-                if (target := known.get(_location(tensor))) is not None:
-                    references[name] = target
+                if (saved_name := known.get(_location(tensor))) is not None:
+                    references[name] = saved_name
                 else:
                     shards.append(make_shard(name, tensor, Replication.OWN))
         return problems
@@ -101,8 +107,9 @@ class CustomState:
         if saved is None:
             return
 
+        # The owner's present tensors serve as templates, which show how to shard the loaded ones. `encode` is called
+        # only to collect them, under the same names as in `save`.
         state: dict[Any, Any] = {}
-        # Encoding the owner's present state collects its tensors by name. They show how to shard the loaded ones.
         templates: dict[str, torch.Tensor] = {}
         with suppress(Exception):  # it may have no state before training
             state = self._owner.state_dict().copy()
@@ -121,7 +128,7 @@ class CustomState:
 
 
 class OmittedState(CustomState):
-    """A state_dict() that must not be called, because an engine's hooks would gather the model in it."""
+    """Only reports the state as missing, because under an engine such as DeepSpeed, state_dict() gathers the model."""
 
     def save(self, known: Mapping[Any, str], shards: list[Shard], values: dict[str, Any]) -> list[str]:  # noqa: ARG002
         return [f"the custom state_dict() of the sharded {self._name}; return further state from get_extra_state()"]

@@ -9,6 +9,9 @@ example, `adapt` matches:
 
 Other formats record neither ties, wrappers nor classes, and may only number an optimizer's parameters. The manifest is
 rewritten in memory; whatever still differs is reported like any other mismatch.
+
+A *component* is one of the script's objects, under a name such as "model", "optimizer:critic" or "extra:ema". The
+*layout* describes them as the script has built them: their classes, parameter groups, and tensors' dtypes and shapes.
 """
 
 import re
@@ -40,9 +43,11 @@ def starts_fresh(manifest: Manifest, train_state: TrainState) -> set[str]:
     """Return the components that keep their initial state because only weights were imported, at step 0."""
     if manifest.strategy != IMPORTED or manifest.step:
         return set()
+    # An optimizer that wraps another, such as Lookahead, may hold a copy of the weights that the import replaces.
     if len(with_nested(train_state.optimizers)) > len(train_state.optimizers):
-        return set()  # a wrapper may hold a copy of the initial weights
-    # An extra, such as an average of the weights, may have been initialized from the weights that are replaced.
+        return set()
+
+    # For the same reason, an extra object, such as an average of the weights, never keeps its initial state.
     layout = train_state.layout()
     names = (*layout.optimizers, *layout.stateful)
     return {name for name in names if name not in manifest.values and not name.startswith("extra:")}
@@ -55,6 +60,7 @@ def adapt(manifest: Manifest, train_state: TrainState) -> Manifest:
 
     layout = train_state.layout()
     models = {component: index_module(model) for component, model in train_state.models.items()}
+    # An engine such as DeepSpeed may update a float32 *master* copy of a parameter, named like master/model/fc.weight.
     masters = [shard.name for shard in EngineState(models).master_shards() if shard.local.dtype == torch.float32]
     matcher = _Matcher(manifest, layout, {name.removeprefix("master/") for name in masters})
 
@@ -85,9 +91,11 @@ class _Matcher:
         """Rename a model's saved tensors and extra state, and have the tensors read in the script's dtypes."""
         prefix = f"{component}/"
         stored_names = self._stored_names(prefix, model)
+        # Take the model's tensors out of the manifest. The loop below puts them back under their new names.
         names = [name for name in self.tensors if name.startswith(prefix) and "._extra_state" not in name]
         saved = {name.removeprefix(prefix): self.tensors.pop(name) for name in names}
         root = model.modules[""]
+        # For example, a source that was saved under DDP needs "module." stripped from every key.
         strip, add = _choose_prefix(saved, stored_names, getattr(root, "base_model_prefix", ""))
 
         for key, entry in saved.items():
@@ -103,6 +111,7 @@ class _Matcher:
             # `match_optimizer` looks these up. For `model:actor`, the optimizer may call "fc.weight" "actor.fc.weight".
             self._spellings.setdefault(name, set()).update({key, f"{component.rpartition(':')[2]}.{key}"})
 
+        # For each tensor that both sides have, load its master copy from the same data, and use the script's dtype.
         for name in set(stored_names.values()) & self.tensors.keys() & self._layout.tensors.keys():
             if name in self._with_master:
                 self.tensors[f"master/{name}"] = self.tensors[name]
@@ -116,7 +125,9 @@ class _Matcher:
     def _stored_names(self, prefix: str, model: ModuleIndex) -> dict[str, str]:
         """Map every key that the model's state_dict() may have to the one name under which zrun stores that tensor."""
         stored_names = {name.removeprefix(prefix): name for name in self._layout.tensors if name.startswith(prefix)}
+        # A tied tensor is stored under its first name, as "lm_head.weight" may be under "model/embed.weight".
         stored_names |= {alias: prefix + first for alias, first in model.aliases.items()}
+        # The same goes for all tensors of a module that has two names, as after `self.decoder = self.encoder`.
         stored_names |= {
             alias: stored_names[first] for alias, first in expand_shared(stored_names, shared_modules(model)).items()
         }
@@ -124,6 +135,9 @@ class _Matcher:
 
     def match_optimizer(self, component: str, settings: Mapping[str, Any]) -> None:
         """Assign the saved state to the script's parameters, by name if the source has names, and else by position.
+
+        `settings` are the hyperparameters of the script's optimizer. A saved group is like
+        {"names": [0, 1], "settings": {"lr": 0.1}}, and gets names like ["model/fc.weight", "model/fc.bias"].
 
         `kind` normally holds the optimizer's class. If the state does not fit, it gets a description instead, so that
         the later comparison of classes reports "saved another kind of optimizer, now AdamW".
@@ -148,6 +162,7 @@ class _Matcher:
         keys = saved_keys
         if all(isinstance(key, str) for key in saved_keys):
             present = set(saved_keys)
+            # Find the source's key for each parameter. A tied one may have several, of which `min` just picks one.
             keys = [min(self._spellings.get(name, set()) & present, default=None) for name in names]
         if None in keys:
             return False
@@ -157,6 +172,7 @@ class _Matcher:
         """Give a parameter the state that the source has under `key`. Return False if its shape does not fit."""
         state = copy(self.values.get(f"{component}/state/{key}"))
         self.values[f"{component}/{parameter}"] = state
+        # There are no tensors to rename if the source has no state for it, or if its dtype and shape are unknown.
         if not isinstance(state, dict) or parameter not in self._layout.tensors:
             return True
 
@@ -167,7 +183,7 @@ class _Matcher:
             name = f"{component}/{parameter}/{field}"
             self.tensors[name] = entry
             state[field] = {"~tensor": name}
-            # These fields always have their parameter's shape, so the state belongs to another parameter.
+            # These fields always have their parameter's shape, so another shape means another parameter.
             if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
                 return False
             if entry.shape == shape and field != "step":
@@ -176,7 +192,8 @@ class _Matcher:
 
     def match_stateful(self, component: str, stateful: Any) -> None:
         """Match a scheduler, scaler or extra. A scheduler with other fields is reported through `kind` too."""
-        if self.values[component] == {"aliases": {}}:  # a dict of tensors, which the import took for a module's
+        # The import takes any dict of tensors for a module's state_dict(), and leaves only this value. Undo that.
+        if self.values[component] == {"aliases": {}}:
             names = [name for name in self.tensors if name.startswith(f"{component}/")]
             self.values[component] = {name.partition("/")[2]: {"~tensor": name} for name in names}
 
@@ -224,7 +241,10 @@ def _rename(key: str, strip: str, add: str) -> str:
 
 
 def _choose_prefix(saved: Collection[str], known: Collection[str], base: str) -> tuple[str, str]:
-    """Return the prefixes to strip and to add: that of DDP, of zrun's raw export, or of a Transformers base model."""
+    """Return the prefixes (to strip, to add) with which the most `saved` keys become `known` ones.
+
+    DDP adds "module.", zrun's raw export "model/", and a Transformers model with a head its `base`, such as "bert".
+    """
     choices = [("", ""), ("module.", ""), ("", "module."), ("model/", "")]
     choices += [("", f"{base}."), (f"{base}.", "")] if base else []
     return max(choices, key=lambda choice: sum(_rename(key, *choice) in known for key in saved))

@@ -11,34 +11,45 @@ from zrun.state.data.sampler_state import SamplerState
 
 
 class OrderState:
-    """Covers the generators and the changed data attributes of `source`, a sampler or an iterable dataset.
+    """Saves and restores what the next epoch's order depends on. Create it before training.
+
+    `source` is the loader's sampler or iterable dataset. `wrappers` are the objects around the loader. The state has:
+
+        attributes   those data attributes of the source that have changed, such as a DistributedSampler's `epoch`
+        generators   [module of its class, state] for each random generator of the loader and the source
+        iteration    the epoch counter of Accelerate's loader, or None
+        counters     for each wrapper, the integer attributes that have changed, such as Fabric's epoch number
 
     The source's own state_dict() is not used: it describes a position within an epoch, and loading it makes the next
-    epoch start there. Of the `wrappers` around the loader it covers the counters, such as Fabric's epoch number.
+    epoch start there.
     """
 
     def __init__(self, loader: Any, source: Any, wrappers: Sequence[Any] = ()) -> None:
         self._loader = loader
         self._source = source
         self._wrappers = [(wrapper, _integers(wrapper)) for wrapper in wrappers]
+        """Each wrapper, with the initial values of its integer attributes."""
         dataset = getattr(loader, "dataset", None)
         self._excluded = None if dataset is source else dataset
+        """A sampler often refers to its dataset. The searches for attributes and generators must not enter that."""
         self._attributes = SamplerState(source, self._excluded, attributes_only=True)
 
     def _generators(self) -> list[Any]:
         generators = find_generators(getattr(self._loader, "generator", None), self._source, excluded=self._excluded)
+        # A SystemRandom has no state.
         return [generator for generator in generators if not isinstance(generator, random.SystemRandom)]
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "attributes": deepcopy(self._attributes.state_dict()),
             "generators": [[type(generator).__module__, _get_state(generator)] for generator in self._generators()],
-            "iteration": vars(self._loader).get("iteration"),  # Accelerate's epoch counter
+            "iteration": vars(self._loader).get("iteration"),
             "counters": [dict(_integers(wrapper).items() - initial.items()) for wrapper, initial in self._wrappers],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._attributes.load_state_dict(deepcopy(state["attributes"]))
+        # Generators are matched by position. One that now comes from another library cannot take the saved state.
         for generator, (kind, saved) in zip(self._generators(), state["generators"], strict=False):
             if type(generator).__module__ == kind:
                 set_state(generator, json.loads(saved) if kind.startswith("numpy.") else saved)

@@ -12,7 +12,9 @@ writers have no leader and no rendezvous, because any of them may be missing:
 2. Each writes its own ranks' files into a common draft, and then those of nodes that have no writer (division.py).
 3. Whoever finds the draft finished commits it (zrun.formats.checkpoint.drafts). If none does, the next attempt will.
 
-The agent shows STATUS_FILE to the other nodes for as long as the writer lives. A writer that is alone writes all.
+A writer puts its layout's id into STATUS_FILE. Its agent shows that to the other nodes for as long as the writer lives,
+so they know which nodes have a writer. A writer that is alone writes all files.
+
 No other checkpoint is deleted. The last line of the output is the result, as JSON.
 """
 
@@ -79,6 +81,7 @@ def persist_newest(
         OSError: If the checkpoint cannot be written.
 
     """
+    # This is set on a node whose run directory the first node cannot see, so files written there would be of no use.
     unshared_run_dir = env.get(env.UNSHARED_RUN_DIR)
     if unshared_run_dir and str(directory).startswith(unshared_run_dir):
         raise CheckpointError("only the first node has the checkpoint directory")
@@ -90,8 +93,10 @@ def persist_newest(
     if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
         return {}
 
+    # Checkpoints that omit frozen tensors share one copy of them, the frozen store. Delete it if none needs it, unless
+    # `_check_fence` raises because a later attempt has begun, which may be filling the store.
     with suppress(OSError, CheckpointError):
-        _check_fence(directory, job)  # a later attempt may be filling the store
+        _check_fence(directory, job)
         frozen_store.remove_unused(directory)
     manifest = newest.manifest
     return {
@@ -132,6 +137,7 @@ class NodeWriter:
                 try:
                     self._try_once()
                 except OSError as error:
+                    # Waiting cures neither a full disk nor a permission, and an object store does its own retries.
                     if is_full(error) or isinstance(error, PermissionError | StoreError):
                         raise
                     print(f"trying again after: {error}", flush=True)
@@ -154,6 +160,7 @@ class NodeWriter:
         drafts.commit_finished(self._directory, self._job)
         survey = SnapshotSurvey(self._job, self._node_rank, timeout_s)
 
+        # A key is a snapshot's (attempt, step). Try the newest, and then older ones if it is incomplete or damaged.
         problems: list[str] = []
         for key in filter(self._is_needed, survey.keys()):
             with collector_paused():  # there are several objects for each shard of each rank
@@ -189,13 +196,16 @@ class NodeWriter:
             with suppress(OSError):  # the others then take this writer for one that is still starting
                 self._status_file.write_text(layout.id)
 
+        # Where no folder can be renamed, as in an object store, writing the manifest is the commit.
         by_manifest = commit.commits_by_manifest(self._directory)
         draft = Draft.of_snapshot(self._directory, key.attempt, key.step, by_manifest=by_manifest)
         self._begun_drafts.append((draft, layout))
         written: set[int] = set()
 
         while True:
-            # In this order: a writer ends after its last receipt, and the receipts vanish only at the commit.
+            # The order of these three questions matters. A writer exits only after its last receipt, so one that has
+            # finished by the first has no files missing in the second. A commit removes the receipts, which makes all
+            # files seem missing, but then the third finds the new checkpoint.
             writers = survey.ask_writers(key, layout.id)
             missing = draft.missing_ranks(layout)
             if not self._is_needed(key):
@@ -204,6 +214,7 @@ class NodeWriter:
             if not missing:
                 draft.commit(layout)
                 return
+            # Something has deleted what this writer had finished. The OSError makes `run` begin again.
             if written.intersection(missing):
                 raise FileNotFoundError(f"{draft.folder} has lost files")
 
@@ -214,6 +225,7 @@ class NodeWriter:
                 with ThreadPoolExecutor(_FILES_AT_ONCE) as pool:
                     written.update(pool.map(partial(self._write_rank, draft, files), ranks))
             else:
+                # Other writers are at work on all the missing files.
                 time.sleep(_PAUSE_PER_NODE_S * survey.nodes)
 
     def _write_rank(self, draft: Draft, files: RankFiles, rank: int) -> int:

@@ -2,13 +2,14 @@
 
 A *slot* is a file in memory that holds one snapshot. To *seal* it is to append its header and digests, which makes it
 valid. A rank's *share* is the shards that it copies. An *index* numbers all of the rank's captured shards, and a
-*position* only those in its slot.
+*position* only those in its slot: with the share [0, 3, 5], the shard with index 3 is at position 1.
 
 Two slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
 survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
 
 A rank holds every shard that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
-The exception is a snapshot that omits frozen shards. Of those, the slot has only a checksum, the *content id*.
+The exception is a snapshot that omits frozen shards, such as the base model under LoRA. Of those, the slot has only a
+checksum, the *content id*.
 """
 
 import threading
@@ -83,7 +84,8 @@ class Snapshots:
     Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `lent` that no
     save is still reading the target.
 
-    `paths` has the slots of each rank on this node. `resumed` is the step that this attempt resumed from.
+    `paths` has the slots of each rank on this node. `origin` names this job, attempt and rank, for the slots' headers.
+    `resumed` is the step that this attempt resumed from.
     """
 
     def __init__(self, paths: Mapping[int, Sequence[str]], origin: CopyOrigin, threads: int, resumed: int) -> None:
@@ -94,6 +96,7 @@ class Snapshots:
         self._host_ranks = self._neighbours.union(this_node(origin.world_size).sibling_ranks)
         """The neighbours, and the ranks of other nodes that run on the same host."""
 
+        # The slots may hold an earlier attempt's snapshots. The less useful one becomes the first target.
         ordered = sorted(paths[origin.rank], key=lambda path: _usefulness(path, origin.job, resumed))
         node_paths = [path for rank_paths in paths.values() for path in rank_paths]
         self._target, self._kept = (Slot(path, node_paths) for path in ordered)
@@ -131,11 +134,13 @@ class Snapshots:
     def prepare_other(self, state: CapturedState, omitted: Container[int]) -> Slot:
         """Map the other slot and return it, without destroying the snapshot that it holds."""
         slot = self._kept
-        if not slot.copies:  # a save may be reading them
+        # `copies` are the tensors in a mapped slot. Do not map it again, because a save may be reading them.
+        if not slot.copies:
             slot.prepare(self._tensors(state, omitted), keep_content=True)
         return slot
 
     def _tensors(self, state: CapturedState, omitted: Container[int]) -> list[torch.Tensor]:
+        """Return the share's tensors by position. An empty tensor holds the place of each omitted shard."""
         nothing = torch.empty(0, device="cpu")
         return [nothing if index in omitted else state.shards[index].local for index in self._share_of(state).indices]
 
@@ -145,7 +150,7 @@ class Snapshots:
     ) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError.
 
-        `omitted` has the content ids of the held shards that are only listed, by index into the captured ones.
+        `omitted` maps the index of each shard that is to be left out to its content id. There are three cases:
 
             with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
             a small snapshot         it is copied and sealed before this returns
@@ -158,6 +163,7 @@ class Snapshots:
         share = self._share_of(state)
         held_shards = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.header_fields})
+        # The slot knows only positions, so the dicts and sets below use those.
         content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
         copied = {position: shard for position, shard in enumerate(held_shards) if position not in content_ids}
         tensors = self._tensors(state, omitted)
@@ -174,7 +180,8 @@ class Snapshots:
             for position, shard in copied.items()
             if overlap and overlap.waits(shard.name) and overlap.stream.accepts(shard.local)
         }
-        # `fill` skips the frozen tensors that the slot has already, and returns the deferrable ones uncopied.
+        # `fill` copies the tensors, except for frozen ones that the slot has already with the same fingerprint. It also
+        # leaves the deferrable ones, and returns each of those paired with its destination, by position.
         deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
         slot.omit(content_ids)
 
@@ -203,7 +210,10 @@ class Snapshots:
         return snapshot
 
     def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
-        """Lend the pending snapshot if it is of `step` and complete. Its slot must stay while `in_use` is true."""
+        """Let a checkpoint of `step` be written from the pending snapshot, which spares it a copy of its own.
+
+        Return None unless that snapshot is of `step` and complete. `in_use` says whether the save is still reading.
+        """
         snapshot = self.pending
         slot = self._target
         if snapshot is None or snapshot.step != step or snapshot.omits:
@@ -221,7 +231,7 @@ class Snapshots:
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
     def lent(self) -> tuple[bool, bool]:
-        """Return whether a save still reads the target and the kept slot. Takes back that of an ended save."""
+        """Return (whether a save is still reading the target, whether one is still reading the kept slot)."""
         if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
         return self._lent is self._target, self._lent is self._kept
@@ -240,13 +250,13 @@ class Snapshots:
         self._target, self._kept = self._kept, self._target
 
     def release(self) -> None:
-        """Unmap and unpin the slots, whose content stays. None may be lent."""
+        """Unmap and unpin the slots, whose content stays. Call it only while no slot is lent."""
         self.wait()
         for slot in (self._target, self._kept):
             slot.release()
 
     def free(self) -> None:
-        """Drop both snapshots and free their memory. None may be lent."""
+        """Drop both snapshots and free their memory. Call it only while no slot is lent."""
         self.wait()
         self.pending = None
         for slot in (self._target, self._kept):
@@ -254,7 +264,7 @@ class Snapshots:
                 slot.clear()
 
     def discard(self, step: int) -> None:
-        """Drop the snapshots of `step`. None may be lent."""
+        """Drop the snapshots of `step`. Call it only while no slot is lent."""
         self.wait()
         for slot in (self._target, self._kept):
             header = snapshot_slot.read(slot.path)
@@ -266,8 +276,8 @@ class Snapshots:
 def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
     """Identify each tensor's content. Its version counter alone would miss a moving average updated through `.data`."""
     return {
-        index: f"{0 if tensor.is_inference() else tensor._version}:{checksum}"  # noqa: SLF001 - no public name
-        for (index, tensor), checksum in zip(tensors.items(), pack_checksums([*tensors.values()]), strict=True)
+        position: f"{0 if tensor.is_inference() else tensor._version}:{checksum}"  # noqa: SLF001 - no public name
+        for (position, tensor), checksum in zip(tensors.items(), pack_checksums([*tensors.values()]), strict=True)
     }
 
 

@@ -77,8 +77,9 @@ def write(
                 if name not in known_digests:
                     pending_digests[name] = pool.submit(digest_of, tensor)
                 file.write(view_of(tensor))
+                # Another address means that `on_cpu` has made a copy. Await its digest, so that copies do not pile up.
                 if name in pending_digests and tensor.data_ptr() != tensors[name].data_ptr():
-                    pending_digests[name].result()  # so that temporary copies do not pile up
+                    pending_digests[name].result()
                 # A point for injected faults, at the tensor that crosses the middle of the file.
                 if 0 <= bytes_to_middle < size:
                     reached("write")

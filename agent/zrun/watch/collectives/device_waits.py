@@ -130,7 +130,8 @@ class DeviceWaits:
             self._publish(median(self._shares))
 
         cost_ms = 1e3 * (self._cost_s + time.thread_time() - started)
-        # A sample that costs 2 ms in a step of 100 ms is affordable every 20 steps.
+        # A sample that costs 2 ms in a step of 100 ms is affordable every 20 steps. The budget applies only once there
+        # are enough samples to publish a result.
         affordable_gap = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
         self._next_at = step + max(EVERY_STEPS, affordable_gap) - 2  # sampling and reading have taken two steps
 

@@ -83,7 +83,7 @@ class Recorder:
         """Return the kernel for one c10d operator, whose number in the heartbeat is `op`."""
         signature = OperatorSignature(operator)
         redispatch = operator.redispatch
-        below = self._lower_keys
+        lower_keys = self._lower_keys
         guard = self._guard
 
         def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
@@ -92,13 +92,15 @@ class Recorder:
                 with guard:
                     group = self._unbox_group(signature.argument(signature.group_index, arguments, kwargs))
                     tensors = arguments[: signature.group_index]
+                    # An operator that has no argument for this counts as asynchronous.
                     is_async = True
                     if signature.async_index is not None:
                         is_async = signature.argument(signature.async_index, arguments, kwargs)
                     collective = self._enter(op, group, tensors, blocking=is_async is False)
 
             try:
-                result = redispatch(keys & below, *arguments, **kwargs)
+                # `keys` is the call's set of dispatch keys. Keeping only the lower ones leads to the backend.
+                result = redispatch(keys & lower_keys, *arguments, **kwargs)
             finally:
                 if collective is not None:
                     with guard:
@@ -128,11 +130,14 @@ class Recorder:
 
         on_device = device is not None
         is_point_to_point = OPS[op] in POINT_TO_POINT
+        # Markers count the collectives of a whole group, and a send or receive involves only two of its ranks.
         if not is_point_to_point:
             self.markers.enqueue(group_code, op, size, device)
 
         with self._lock:
+            # First remove the earlier collectives that are over.
             self._leave(at_boundary=True)
+            # A collective on a device is only enqueued, so even a synchronous call does not block the host.
             sequence = heartbeat.enter_collective(
                 op, group_code, size, blocking=blocking and not on_device, on_device=on_device
             )
@@ -142,6 +147,7 @@ class Recorder:
 
     def _on_return(self, collective: PendingCollective, work: Any) -> None:
         """Record that the backend has returned. `work` is None if it returned no Work or raised."""
+        # The markers follow a collective on a device. Holding its Work would only keep its tensors allocated.
         work = None if work is None or collective.on_device else self._unbox_work(work)
         if work is not None:  # a synchronous call may return a boxed null Work
             kind = (collective.op, collective.group)
@@ -150,11 +156,16 @@ class Recorder:
             collective.never_reports = self._never_reports[kind]
         collective.work = work
         collective.returned = True
+        # Without a Work to wait for, the rank has left the collective now.
         if work is None:
             self.poll(at_boundary=False)
 
     def _leave(self, *, at_boundary: bool) -> None:
-        """Mark completed collectives as left, up to the first pending one of each group."""
+        """Mark completed collectives as left, up to the first pending one of each group. The caller holds the lock.
+
+        `at_boundary` says that the rank has reached its next collective, or the end of a step or phase. A Work that
+        never reports its completion, such as that of gloo's reduce-scatter, then counts as completed.
+        """
         heartbeat = self._rank.heartbeat
         if heartbeat is None:
             return

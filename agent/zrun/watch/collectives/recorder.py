@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from zrun.watch.collectives.python_recorder import Recorder
 
 _installed: "list[tuple[Recorder, DeviceMonitor]]" = []
-"""An operator takes only one kernel, so the recorder also serves the later contexts of its process and of a fork."""
+"""The process's one recorder with its monitor, or nothing before `install`.
+
+An operator takes only one kernel, so the same recorder also serves a later RankContext, as in a forked child.
+"""
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -62,6 +62,7 @@ class Markers:
         if is_capturing(stream):
             return
 
+        # A full queue drops its oldest marker, whose event can be recorded again on the same device.
         with self._lock:
             oldest = group.markers.popleft() if len(group.markers) >= _MAX_MARKERS else None
         reusable_event = None

@@ -30,7 +30,8 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
         else:  # a single process may have no MASTER_ADDR or MASTER_PORT
             dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
         atexit.register(_destroy_group)
-    leak_group(dist.group.WORLD)  # a DDP model may be its last owner
+    # Never free the group: torch can deadlock when its last owner, which may be a DDP model, lets go of it.
+    leak_group(dist.group.WORLD)
     return dist.get_rank(), dist.get_world_size()
 
 

@@ -23,7 +23,12 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _join(rank: RankContext, join: Any, error_type: object, /, *_: Any) -> Observation:
+    """Run around `Join.__exit__`, in which a rank that has run out of data waits for the others.
+
+    The real call happens at the `yield`, which gives its result and exception. After an early return, it still happens.
+    """
     training = training_of(rank)
+    # Only steps that zrun counts from the optimizer's updates need this, and not those that the loop reports.
     is_counting = training.source is StepSource.OPTIMIZERS and training.step > 0
     if error_type is not None or not is_counting or not join._enable:  # noqa: SLF001 - it has no public name
         return
@@ -34,13 +39,15 @@ def _join(rank: RankContext, join: Any, error_type: object, /, *_: Any) -> Obser
         _offer_step(store, key, training.step)
         _result, error = yield
 
-        # No rank leaves the Join before all have made their offer.
+        # No rank leaves the Join before all have made their offer, so offering again returns the highest step of all.
         if error is None:
             optimizer_steps_of(rank).catch_up(_offer_step(store, key, training.step))
 
 
 def _offer_step(store: Any, key: str, step: int) -> int:
-    """Return the highest step that any rank has offered."""
+    """Raise the store's value to `step` if it is lower, and return the highest step that any rank has offered."""
+    # `compare_set(key, expected, new)` writes only if the key has the expected value, where "" matches a missing key.
+    # It returns the value that the key has afterwards. So the loop repeats if another rank has written in between.
     highest = int(store.compare_set(key, "", str(step)))
     while highest < step:
         highest = int(store.compare_set(key, str(highest), str(step)))

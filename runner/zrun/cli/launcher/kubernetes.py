@@ -116,6 +116,7 @@ def run_beside_agent(command: list[str], work: Callable[[], int]) -> int:
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             agent.terminate()
+    # After SIGTERM or the agent's exit, the job has no result yet. PREEMPTED has Kubernetes replace the pod.
     return Exit.PREEMPTED if code == Exit.INTERRUPTED else code
 
 

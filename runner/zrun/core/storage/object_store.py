@@ -158,6 +158,7 @@ class ObjectStore:
         return True
 
     def remove_all(self, folder: StoragePath) -> None:
+        # The manifest goes first, so that a half-deleted checkpoint never looks complete.
         self.remove(folder / MANIFEST)
         with contextlib.suppress(FileNotFoundError):
             self._ask(folder, lambda client, key: client.rm(key, recursive=True))

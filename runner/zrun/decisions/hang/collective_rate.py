@@ -37,6 +37,7 @@ class CollectiveRate:
 
     def record(self, row: RankRow, now: float) -> None:
         """Record the latest heartbeat of a rank that has reported no step."""
+        # The process state "D" is the kernel's uninterruptible sleep, usually a wait for storage.
         if row.cpu >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
             self._worked_at = now
 

@@ -1,11 +1,7 @@
 """Records a loss that is not finite, and takes the job back to an earlier checkpoint when the user asks for it.
 
-`handle_bad_loss` does the recording. A loss's `course` says whether it is finite again, and names the script's last
-save before it.
-
-The other functions carry out a *rollback*, as by `zrun resume --step 100`. `roll_back` sets `job.rollback_step`, from
-which attempts resume until the job has committed a new checkpoint. `is_rolled_back` filters out late reports of the
-abandoned steps, which come from the attempts up to `job.launched_after`. `check_rollback` verifies the resume.
+Going back, as by `zrun resume --step 100`, is a *rollback*. It sets `job.rollback_step`, from which attempts resume
+until the job has committed a new checkpoint.
 """
 
 from dataclasses import replace
@@ -33,7 +29,8 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
     if is_rolled_back(job, event.attempt, loss.step):
         return
 
-    # Other ranks and later attempts report the same divergence again. Only a lasting one after a recovery is news.
+    # Other ranks and later attempts report the same divergence again. A report is news only if it is the first, or if
+    # the loss had recovered since the last record and now stays non-finite.
     if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
@@ -45,7 +42,10 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
 
 
 def roll_back(context: EventContext, command: Command) -> bool:
-    """Apply the options `step` and `skip`, a list of batch ordinals, of a resume. Return whether it has a `step`."""
+    """Begin the rollback that a resume command asks for, and return whether it asks for one.
+
+    The options {"step": 100, "skip": [103, 104]} go back to step 100, and leave out the batches numbered 103 and 104.
+    """
     job = context.job
     step = command.options.get("step")
     skip = command.options.get("skip")
@@ -64,8 +64,10 @@ def roll_back(context: EventContext, command: Command) -> bool:
 def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
     """At a resume, go back before a step that was skipped although the code was at fault.
 
-    zrun had taken that step's data for bad, and *lifted* the skip when the error came all the same. Going back needs a
-    checkpoint of the step before, and yields to any starting point that the user has chosen.
+    Say that step 51 kept failing, so zrun took its data for bad and skipped it. The error came all the same, so zrun
+    *lifted* the skip, and set `step_before_lifted` to 50. The next resume should then train on step 51 after all.
+
+    That needs a checkpoint of step 50. It is not done if the user has chosen where to start (`has_other_start`).
     """
     job = context.job
     step = job.step_before_lifted
@@ -82,7 +84,7 @@ def _return_to(context: EventContext, step: int, *, skipped: int) -> None:
     job = context.job
     job.rollback_step = step
     job.resume = "auto"
-    job.launched_after = job.attempt
+    job.launched_after = job.attempt  # the last attempt before the rollback
     job.best_step = step  # the repeated steps count as progress
     job.script_save = None
     job.checkpoints = [saved for saved in job.checkpoints if saved.step <= step]
@@ -91,13 +93,14 @@ def _return_to(context: EventContext, step: int, *, skipped: int) -> None:
 
 
 def is_rolled_back(job: Job, attempt: int, step: int) -> bool:
-    """Whether a pending rollback undoes this step. An interrupted attempt may still report after the request."""
+    """Whether a pending rollback undoes this step. An attempt from before the rollback may still report it late."""
     return job.rollback_step is not None and attempt <= job.launched_after and step > job.rollback_step
 
 
 def check_rollback(job: Job, event: AttemptStarted) -> str:
     """Return why the job must stop if the attempt has ignored its rollback, as a script that resumes itself may."""
     current = job.current
+    # Where the attempt has resumed is judged only once it reports its first step.
     if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
         return ""
 

@@ -1,8 +1,10 @@
 r"""Markers that a rank writes to stdout and stderr at each step, to attribute log lines to a step and batch.
 
 A marker is `\x1ez;STEP;BATCH;UNIXTIME\x1e`, without a newline. It may appear inside a line; removing it restores the
-script's output. A step without output may have none. A marker also precedes each message of zrun, which gets a line of
-its own.
+script's output. A step without output may have none.
+
+A rank also writes a marker before each of zrun's own messages, which begin with "zrun: ". Readers can thus start a new
+line for the message, even if the script has left one unfinished.
 """
 
 import re
@@ -11,8 +13,11 @@ from typing import Final
 
 _MARK: Final = re.compile(rb"\x1ez;(\d{1,20});([^;\x1e]{0,64});(\d+\.\d{1,9})\x1e")
 _MESSAGE: Final = re.compile(rb"(?=\x1ez;[^\x1e]*\x1ezrun: )")
+"""Matches the position before a marker that "zrun: " follows. It consumes nothing, so a split keeps the marker."""
 _PARTIAL: Final = re.compile(rb"\x1e(z(;[^\x1e]*)?)?\Z")
+"""Matches the beginning of a marker that the end of the data has cut off."""
 LONGEST: Final = 2 + 20 + 1 + 64 + 1 + 24 + 1
+"""A bound on a marker's length in bytes: 20 for the step, 64 for the batch, 24 for the time, and delimiters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +41,7 @@ def is_mark(data: bytes) -> bool:
 
 
 def mark_at(chunk: bytes, place: int) -> Mark | None:
-    """The marker that begins there, if one does."""
+    """Return the marker that begins at the offset `place`, if one does."""
     match = _MARK.match(chunk, place)
     return _mark(match) if match is not None else None
 
@@ -55,8 +60,9 @@ def split_at_messages(chunk: bytes) -> list[bytes]:
 
 def partial_marker_length(data: bytes) -> int:
     """Return the length of what may be an incomplete marker at the end of `data`."""
+    # An incomplete marker begins within the last LONGEST bytes. But the closing byte of a complete marker looks like
+    # the start of another, so the search must begin after it. Recognizing that marker takes up to LONGEST more bytes.
     tail = data[-2 * LONGEST :]
-    # Search only after the last complete marker, whose closing byte would look like the start of another.
     start = max([len(tail) - LONGEST, *(match.end() for match in _MARK.finditer(tail))])
     partial = _PARTIAL.search(tail, max(0, start))
     return len(partial[0]) if partial else 0

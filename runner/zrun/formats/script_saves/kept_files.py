@@ -45,9 +45,13 @@ def name_in(attempt: int, path: Path, workdir: Path) -> Path:
 
 
 def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
-    """Keep `path` at the first place that one of the `means` reaches, and return that. Raises OSError.
+    """Store the content of `path` at one of the `candidates`, and return that place. Raises OSError if none works.
 
-    Several ranks may call this for the same file. A place that exists is never replaced, so the first of them wins.
+    With the means `link` and `copy`, it tries to link to the first place, then to copy there, and then both for the
+    second place.
+
+    Several ranks may call this for the same file. So success is judged by whether a place exists, whoever has filled
+    it, and a place that exists is never replaced.
     """
     failure = OSError(f"no place for {path}")
     for place, transfer in product(candidates, means):
@@ -58,6 +62,7 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
                 transfer(path, place)
             except OSError as error:  # another file system, no room, no hard links, or another rank was first
                 failure = error
+
     if kept := next(filter(os.path.lexists, candidates), None):
         return kept
     raise failure
@@ -80,14 +85,19 @@ def copy(path: Path, place: Path) -> None:
     unfinished = _temporary_name(place)
     try:
         shutil.copy2(path, unfinished)
-        # A link is tried first because, unlike a rename, it fails if another rank has just filled the place.
+        # Give the complete copy its name. A link is tried first because, unlike a rename, it fails if another rank has
+        # just filled the place.
         keep(unfinished, [place], link, move)
     finally:
         unfinished.unlink(missing_ok=True)
 
 
 def means_against(*, in_place: bool) -> tuple[Means, ...]:
-    """Return the means that protect a file. A link survives a deletion or a rename, but not a write `in_place`."""
+    """Return the means that protect a file against what the script is about to do.
+
+    A hard link survives a deletion or a rename. A write `in_place` would change the link's content too, so it needs a
+    copy.
+    """
     return (copy,) if in_place else (link, copy)
 
 

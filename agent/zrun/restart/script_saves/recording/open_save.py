@@ -15,14 +15,18 @@ _LAST_FILE_S: Final = 0.5
 _MAX_FILES: Final = 256
 """A rank that writes more files between two steps is storing results, which are not worth waiting for."""
 _SAMPLE_S: Final = 1.0
+"""How often the number of written bytes is read."""
 _PROGRESS_BYTES: Final = 1 << 20
+"""A thread that has written this much between two samples is still saving."""
 
 
 class OpenSave:
     """Raises the flag SAVING at a save's first file, and lowers it as soon as the save seems to be over.
 
-    Scripts do not announce the end of a save. It is over when training continues, when the rank has written as many
-    files as last time, or when the thread has stopped writing. That is read from /proc, never from the files.
+    Scripts do not announce the end of a save. It is over when training continues, or when the saving thread has been
+    quiet for a while. That wait is short once the rank has opened as many files as in its last save.
+
+    Whether the thread still writes is read from /proc, never from the files.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -32,6 +36,7 @@ class OpenSave:
         self._counters: Path | None = None
         """The I/O counters of the thread that saves. None while the flag is down."""
         self._active_at = 0.0
+        """When the save last showed any activity."""
         self._sampled_at = 0.0
         self._bytes = 0
 
@@ -53,7 +58,8 @@ class OpenSave:
     def poll(self, at_boundary: bool) -> None:
         """Lower the flag if the save has been quiet for long enough.
 
-        `at_boundary` marks a call from the training thread. Only the calls from zrun's watcher thread read /proc.
+        The training thread calls this with `at_boundary`, as at the end of a step or just before it leaves a phase.
+        The other calls come from zrun's watcher thread, and only those read /proc.
         """
         if (counters := self._counters) is None:
             return
@@ -65,9 +71,13 @@ class OpenSave:
                 self._active_at = now
             self._bytes = written
 
+        # `phase()` returns (phase, name). A training thread that calls from the phase SAVE was saving until now.
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
+
+        # While that phase lasts, more files may follow, whatever their number was last time.
         has_all_files = 0 < self._files_of_last_save <= self._files and self._rank.phase()[0] is not Phase.SAVE
+        # The short limit includes _SAMPLE_S, because a write is noticed only at the next sample.
         quiet_limit_s = _LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S
         if now - self._active_at > quiet_limit_s:
             self._close()

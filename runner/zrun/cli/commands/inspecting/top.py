@@ -58,6 +58,7 @@ def _follow(target: Target) -> int:
     view = _fetch_view(target)
     updated_at = time.monotonic()
     if not sys.stdout.isatty():
+        # A pipe has no height, so allow 200 lines.
         console.print(render_screen(view, console.width, 200))
         return 0
 

@@ -7,13 +7,7 @@ cause again as each report arrives. Once `is_evidence_complete` holds, job/end.p
 A suspected hang opens its incident earlier, in `handle_suspicion`, while the attempt still runs. Progress closes it as
 a false alarm. A proof, or the end of the PATIENCE or BUSY timer, leads to `fail_attempt`.
 
-Terms:
-
-- TRAINING holds the stages of an attempt without a known fault, and LEAVING those in which its ranks are asked to stop.
-- `weigh` ranks a failure from a CAUSE to an ECHO, which only reports a lost peer.
-- A *roll call* (`incident.roll`) says where each rank was in its collectives when the attempt failed.
-- A `Suspected` event is the hang detector's report. Its `blind_s` is how long the ranks have shown no progress.
-- The patience is *adaptive* if the user has set none, so that zrun chooses one for each suspicion.
+TRAINING holds the stages of an attempt without a known fault, and LEAVING those in which its ranks are asked to stop.
 """
 
 from collections.abc import Sequence
@@ -76,9 +70,11 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     for failure in failures:
         current.last_step = max(current.last_step or 0, failure.step or 0) or None
         current.completed_by_any = max(current.completed_by_any, failure.completed_step or 0)
+    # Keep each node's last list from before the attempt is `down`, which means that all its processes are gone.
     if not current.down:
         current.ends[event.node] = failures
 
+    # A rank that zrun has ended is listed too, but has not failed by itself.
     has_own_failure = any(failure.kind is not FailureKind.ENDED_BY_US for failure in failures)
     node = job.nodes[event.node]
     if has_own_failure and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
@@ -90,6 +86,7 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     else:
         _add_evidence(context, event.node, failures)
 
+    # `detected_s` is how long zrun took to notice the fault.
     incident = _current_incident(job)
     if incident is not None and incident.detected_s is None and event.age_s is not None:
         incident.detected_s = max(0.0, event.age_s)
@@ -145,18 +142,17 @@ def check_member(context: EventContext, node: Member) -> None:
 
 
 def handle_node_lost(context: EventContext, node: Member) -> None:
-    """Handle an expired lease. If the node's workers may still be running, only update the job's reason.
-
-    They may be running if the lease is *extended*, because the node's ranks may still work with the others, or if the
-    node is *excused*, because all nodes are silent.
-    """
+    """Handle an expired lease. If the node's workers may still be running, only tell the user why zrun waits."""
     job = context.job
     if not is_member(job, node.name):
         return
 
+    # A lease is *extended* while the node's ranks may still work with those of other nodes.
+    # A node is *excused* if all nodes of the attempt are silent.
     if not is_lost(job, node) and not node.excused and is_extended(job, node):
         context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
         return
+    # Nor does silence prove that the ranks are gone if the node is excused, or is the only one.
     if not is_lost(job, node):
         context.set_reason(
             f"no contact with {node.name}; its workers may be alive, so zrun is waiting for its agent (restart.fence: "
@@ -188,6 +184,9 @@ def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None
 def handle_suspicion(context: EventContext, event: Suspected) -> None:
     """Report a suspected hang immediately, and end the attempt on proof or when patience runs out.
 
+    `event` is the hang detector's report. The patience is *adaptive* if the user has set none, so that zrun chooses one
+    for each suspicion.
+
     The detector reports again whenever the suspect changes, and the first timer to fire ends the attempt:
 
     1. The suspect is idle. PATIENCE starts, with perhaps 30 s.
@@ -209,7 +208,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
 
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
-        incident.detected_s = event.blind_s
+        incident.detected_s = event.blind_s  # how long the ranks have shown no progress
     # The adaptive patience is longer in the script's own code, so it starts over if the stall enters or leaves that.
     if incident.suspected is not None and incident.suspected.own_code is not event.own_code and is_adaptive(job):
         context.cancel_timers(PATIENCE)
@@ -271,7 +270,7 @@ def _start_busy_timer(context: EventContext, incident: Incident, event: Suspecte
 
 
 def handle_roll_call(context: EventContext, event: RollCalled) -> None:
-    """Add the ranks' positions to the explanation of this attempt's incident."""
+    """Add a *roll call* to the incident. It says where each rank was in its collectives when the attempt failed."""
     incident = _current_incident(context.job)
     if incident is not None and event.attempt == context.job.attempt and incident.roll is None:
         incident.roll = event
@@ -288,8 +287,8 @@ def handle_patience_expired(context: EventContext) -> None:
 def _awaits_second_rank(job: Job, incident: Incident) -> bool:
     """Return whether just one of several ranks has raised in the job's first step, so that zrun waits for another.
 
-    Ranks reach that step at different times, and a second one with the same error would show a bug. Before V8, there
-    was no such wait.
+    Ranks reach that step at different times, and a second one with the same error would show a bug. A job's `policy` is
+    the version of the rules by which its journal is replayed, and those before V8 have no such wait.
     """
     if job.policy < Policy.V8 or job.current is None or (job.current.world or 0) < 2 or len(incident.failures) != 1:
         return False
@@ -301,6 +300,7 @@ def _settle_sooner(context: EventContext, incident: Incident) -> None:
     """Shorten the wait for evidence if the cause is already certain."""
     if _awaits_second_rank(context.job, incident):
         return
+    # `weigh` grades a failure, from a likely CAUSE down to an ECHO, which only reports a lost peer.
     cause = next(
         (
             failure
@@ -335,6 +335,7 @@ def is_evidence_complete(context: EventContext) -> bool:
     if incident.suspected is None and own_failures and all(weigh(failure) is Weight.ECHO for failure in own_failures):
         return False
     names = job.current.nodes if job.current is not None else ()
+    # The order does not change the result. If the nodes report in their order, `all` ends sooner in reverse.
     return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(names))
 
 
@@ -358,7 +359,8 @@ def update_verdict(context: EventContext) -> None:
         nodes = ", ".join(incident.lost_nodes)
         verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
 
-    # The roll call's reasons follow the main reason, unless the suspicion itself has named the mismatched collectives.
+    # `because` lists the verdict's reasons, the main one first. The roll call's reasons go right after that one, unless
+    # the suspicion itself has named the mismatched collectives.
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
     if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
         verdict = replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
@@ -405,6 +407,7 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
 def _is_planned_departure(incident: Incident) -> bool:
     """Return whether a node's announced departure explains every failure in the incident."""
     announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
+    # The weights from ECHO on are those of ranks that have only lost a peer, or that zrun has ended.
     return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
 
 
@@ -414,6 +417,7 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     Node losses are normally retried without limit, but a flapping node interrupts all others each time. Membership
     faults have a limited budget, which progress refills like any other.
     """
+    # Only this launch counts. `launched_after` is the number of attempts before it.
     lost_earlier = {
         node
         for incident in job.incidents
@@ -537,7 +541,7 @@ def _adopt(current: AttemptRecord, node: Member) -> None:
 
 def _close_false_alarm(context: EventContext, event: Suspected) -> None:
     job = context.job
-    pause = event.blind_s
+    pause = event.blind_s  # how long the ranks had shown no progress
     if event.kind != "slow":  # a slow rank never paused
         job.pauses += 1
         job.longest_pause_s = max(job.longest_pause_s, pause)
@@ -551,7 +555,7 @@ def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
     if is_lost(job, node) or (node.doing is Doing.IDLE and is_down(job, node)):
         return True
     if incident.suspected is not None:
-        return node.collected >= incident.number
+        return node.collected >= incident.number  # the newest incident for which it has written its evidence
     # The node's state has arrived, but its list of failures has not yet.
     if node.doing is Doing.FAILED and not any(failure.node == node.name for failure in incident.failures):
         return False
