@@ -20,7 +20,7 @@ import os
 import socket
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zrun.client import registry, slurm_queue, slurm_record
 from zrun.client.slurm_standing import Phase
@@ -123,15 +123,14 @@ class Target:
         # A job that was made from a command line, and not from a job file, is resumed by repeating that line.
         if spec["torchrun"]:
             nodes = spec["nodes_max"]
-            resumes_without_flag = verdict["state"] not in {"STOPPED", "FAILED"} and not spec["observe"]
+            needs_resume_flag = verdict["state"] in {"STOPPED", "FAILED"} or spec["observe"]
+            if needs_resume_flag:
+                return f"to resume it, {repeat_command(self.job, nodes)}"
             resume_point = verdict["resume_point"]
-            if resumes_without_flag and resume_point is not None and resume_point["source"] == ResumeKind.START:
+            if resume_point is not None and resume_point["source"] == ResumeKind.START:  # there is no state to load
                 return f"{same_command(nodes)}; the job will {resume_point['text']}"
-            return (
-                repeat_command(None, nodes)
-                if resumes_without_flag
-                else f"to resume it, {repeat_command(self.job, nodes)}"
-            )
+            return repeat_command(job=None, nodes=nodes)  # without a job, the advice has no `--resume=JOB`
+
         # Without a `submission`, the batch script is the user's own.
         if standing is not None and standing.record["submission"] is None:
             return f"to resume it, {repeat_batch_script(self.job)}"
@@ -226,9 +225,8 @@ class Target:
             why = "interrupted: no coordinator is alive"
 
         last_known = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
-        return changes | {
-            "reason": "; ".join(filter(None, [self.crash_loop(), last_known])) or "no status reported yet"
-        }
+        reason = "; ".join(filter(None, [self.crash_loop(), last_known]))
+        return changes | {"reason": reason or "no status reported yet"}
 
 
 def repeat_batch_script(job: str) -> str:
@@ -320,28 +318,36 @@ def coordinator_responds(folder: RunFolder) -> bool:
 # --- finding a job
 
 
+class _ListedRun(NamedTuple):
+    job: str
+    name: str
+    run_dir: str
+    coordinator: str
+
+
 def find(job: str | None, coordinator: str | None = None) -> Target:
     """Find a job by id, unique id prefix, name or Slurm job (its newest run). None selects the newest job.
 
     Raises NotFoundError if nothing matches, and UsageError if the prefix is ambiguous.
     """
     address = coordinator or env.get(env.COORDINATOR)
-    # Either branch lists the runs as (id, name, run directory, coordinator address), newest first.
+    # Either branch lists the newest run first.
     if address:
         with connect(address) as client:
             runs = [
-                (str(listed["job"]), str(listed["name"]), str(listed.get("run_dir") or ""), address)
+                _ListedRun(str(listed["job"]), str(listed["name"]), str(listed.get("run_dir") or ""), address)
                 for listed in client.jobs()
             ]
     else:
         entries = registry.known()
         if (launch := _find_last_launch(job, entries)) is not None:
             raise EndedCommandError(launch)
-        runs = [(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
+        runs = [_ListedRun(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
         job = _find_by_slurm_job(job, entries) or job
 
-    chosen = choose(job, [(job_id, name) for job_id, name, _, _ in runs])
-    return locate(*next(run for run in runs if run[0] == chosen))
+    chosen_id = choose(job, [(run.job, run.name) for run in runs])
+    chosen = next(run for run in runs if run.job == chosen_id)
+    return locate(chosen.job, chosen.name, chosen.run_dir, chosen.coordinator)
 
 
 def _find_by_slurm_job(job: str | None, entries: list[registry.RunEntry]) -> str | None:
@@ -365,7 +371,11 @@ def _find_by_slurm_job(job: str | None, entries: list[registry.RunEntry]) -> str
 def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:
     """Return the last launch of the command `job`, if that has ended and left no run of its own."""
     launch = next((entry for entry in entries if entry.host and entry.host == job), None)
-    return None if launch is None or launch.folder.with_name(launch.host).exists() else launch
+    if launch is None:
+        return None
+    # A launch's `host` is the id of its command, whose run directory lies beside the launch's.
+    command_folder = launch.folder.with_name(launch.host)
+    return None if command_folder.exists() else launch
 
 
 def find_run(job: str | None, coordinator: str | None = None) -> Target:

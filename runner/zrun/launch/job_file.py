@@ -120,9 +120,11 @@ class JobFile:
             self.additions.write(folder)
         if self.source is not None:
             slurm_runs.keep_job_file(folder, *self.source)
-        if not is_new or self.fresh or self.spec.observe:
-            return
+        if is_new and not self.fresh and not self.spec.observe:
+            self._offer_earlier_runs(folder)
 
+    def _offer_earlier_runs(self, folder: RunFolder) -> None:
+        """Tell the ranks of the new run in `folder` to which unfinished runs it may give way."""
         earlier = self.past_runs()
         # In a Slurm array, each task continues only its own runs.
         task_runs = runs_of_task(self.slurm, earlier)
@@ -181,7 +183,10 @@ class JobFileRun(StoredRun):
     def is_void(self) -> bool:
         """Whether no allocation has begun the run, and none will for this launch's array task."""
         record = slurm_record.read(self.folder)
-        if record is None or record["restarts"] is not None or read_state(self.folder):
+        if record is None:  # Slurm has nothing to do with it
+            return False
+        has_begun = record["restarts"] is not None or read_state(self.folder)
+        if has_begun:
             return False
         # An array task's job id is like `123_4`. Testing the task first avoids a query to Slurm for each other task.
         is_of_other_task = record["job"].partition("_")[2] != self.job_file.task
@@ -225,31 +230,33 @@ class JobFileRun(StoredRun):
             referenced   `$LR` in job.yaml   yes, if the file had that reference both times
             inherited    `export LR=0.1`     only under Trainer or Lightning, and if the run's code mentions LR
         """
-        old_additions = self._record
+        old_additions = self._additions
         if old_additions is None:
             return False
         new_additions = self.job_file.additions
-
-        # Compare only the added words, as identities with empty settings. The record has digests, so `hidden` turns
-        # today's words into digests too. The result is None if their number differs.
-        differences = (
-            Identity("", new_additions.identity.words)
-            .hidden(self.folder.job)
-            .compare(Identity("", old_additions.identity.words))
-        )
-        if differences is None or differences.words:
+        if self._has_other_arguments(old_additions):
             return True
 
         passed = self._changed_variables & (old_additions.passed | new_additions.passed)
         knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
             passed = runs.mentioned_variables(self.folder, passed)
-        if passed or self._changed_variables & old_additions.referenced & new_additions.referenced:
+        referenced = self._changed_variables & old_additions.referenced & new_additions.referenced
+        if passed or referenced:
             return True
 
         # An inherited variable may have changed without the user's intent. So it starts a new run only under Trainer or
         # Lightning, where that run can still give way to this one.
         return bool(self.output_folder and self._changed_in_shell)
+
+    def _has_other_arguments(self, old_additions: JobFileRecord) -> bool:
+        """Whether the command line adds other words than it did for the run, such as those after `--`."""
+        # An Identity holds a launch's settings, words and variables. These two get only the words. The run has stored
+        # digests that are salted with its id, so `hidden` turns the new words into such digests too.
+        new_arguments = Identity("", self.job_file.additions.identity.words).hidden(self.folder.job)
+        old_arguments = Identity("", old_additions.identity.words)
+        differences = new_arguments.compare(old_arguments)  # None if the number of words differs
+        return differences is None or bool(differences.words)
 
     @cached_property
     def _spec(self) -> StoredSpec:
@@ -268,12 +275,13 @@ class JobFileRun(StoredRun):
         # "another" stands for a new run's directory. A relative `checkpoint.dir` thus gives two different places.
         launch_checkpoints = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
         _, saves = self._used_files()
-        return str(run_checkpoints) == str(launch_checkpoints) or any(
-            not file.is_relative_to(str(run_checkpoints)) for file in saves
-        )
+        if str(run_checkpoints) == str(launch_checkpoints):
+            return True
+        # `saves` has only files outside the run directory. One in `checkpoint.dir` is safe, since that has changed.
+        return any(not file.is_relative_to(str(run_checkpoints)) for file in saves)
 
     @cached_property
-    def _record(self) -> JobFileRecord | None:
+    def _additions(self) -> JobFileRecord | None:
         """What the command line and the shell had added for the run; None if it has no record of that."""
         return job_file_record.read(self.folder)
 
@@ -285,17 +293,17 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def _changed_variables(self) -> set[str]:
-        if self._record is None:
+        if self._additions is None:
             return set()
         now = self.job_file.additions.identity.hidden(self.folder.job)
-        return set(now.changed_variables(self._record.identity))
+        return set(now.changed_variables(self._additions.identity))
 
     @cached_property
     def _changed_in_shell(self) -> set[str]:
         """The variables that the ranks inherit with another value, and that the job's own code mentions."""
-        if self._record is None:
+        if self._additions is None:
             return set()
-        in_both = self._record.identity.variables.keys() & self.job_file.additions.identity.variables.keys()
+        in_both = self._additions.identity.variables.keys() & self.job_file.additions.identity.variables.keys()
         inherited = in_both - self.job_file.spec.env.keys()
         return runs.mentioned_variables(self.folder, self._changed_variables & inherited)
 
@@ -308,7 +316,7 @@ class JobFileRun(StoredRun):
         old_spec = self._spec
         spec = self.job_file.spec
         # Leave out the words that the job file did not spell out, since no edit can have removed them.
-        inserted = self._record.inserted if self._record else frozenset()
+        inserted = self._additions.inserted if self._additions else frozenset()
         literal_words = [word for position, word in enumerate(old_spec["run"]) if position not in inserted]
         old_values = _values([*literal_words, *old_spec["env"].values()])
         new_values = _values([*spec.run, *spec.env.values()])

@@ -68,16 +68,23 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     is a command whose launches have runs of their own).
     """
     verdict = read_verdict(folder)
+    # The resume point has the `source` of the state, or the `obstacle` to a resume. It may be missing or out of date if
+    # zrun was killed, or if an older release wrote the verdict.
     resume_point = verdict["resume_point"]
     script_checkpoint = verdict["script_checkpoint"]
+    has_ended = verdict["state"] in FINAL
+
     # Look for zrun's own checkpoints, unless a final verdict says that the resume does not use them.
-    is_settled = resume_point is not None and resume_point["source"] != ResumeKind.ZRUN and verdict["state"] in FINAL
-    if not is_settled and _has_checkpoint(folder):
+    has_other_source = has_ended and resume_point is not None and resume_point["source"] != ResumeKind.ZRUN
+    if not has_other_source and _has_checkpoint(folder):
         return SavedWork.CERTAIN
     if not script_checkpoint and read_launches(folder):
         return SavedWork.IN_LAUNCHES
-    if verdict["state"] not in FINAL and not (resume_point or script_checkpoint) and _has_script_saved(folder):
-        return SavedWork.IF_LOADED  # zrun was killed, as at the loss of its node
+
+    # If zrun was killed, as at the loss of its node, the script may have a save that the verdict does not know.
+    verdict_knows_nothing = not resume_point and not script_checkpoint
+    if not has_ended and verdict_knows_nothing and _has_script_saved(folder):
+        return SavedWork.IF_LOADED
 
     # Without a resume point, count on the script's checkpoint, unless the script is known to have ignored it.
     if resume_point is None:

@@ -135,11 +135,17 @@ def _handlers_are_done(state: NodeState) -> bool:
     record = state.record
     if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
         return False
-    stuck_in_collective = (
-        beat and (beat.in_collective or beat.device_stalled) and state.now >= beat.coll_entered_at + _LEFT_WAITING_S
-        for beat in (worker.heartbeat for worker in record.living)
-    )
-    return state.now >= record.ending_until or (len(record.living) < len(record.workers) and all(stuck_in_collective))
+    if state.now >= record.ending_until:
+        return True
+    has_any_exited = len(record.living) < len(record.workers)
+    return has_any_exited and all(_is_stuck_in_collective(worker, state.now) for worker in record.living)
+
+
+def _is_stuck_in_collective(worker: WorkerRecord, now: float) -> bool:
+    heartbeat = worker.heartbeat
+    if not heartbeat or not (heartbeat.in_collective or heartbeat.device_stalled):
+        return False
+    return now >= heartbeat.coll_entered_at + _LEFT_WAITING_S
 
 
 def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:

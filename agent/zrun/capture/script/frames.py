@@ -62,9 +62,13 @@ def scope_of_class(kind: type) -> Scope:
         # Take the function out of a property, staticmethod or classmethod.
         method: Any = member.fget if type(member) is property else member
         method = method.__func__ if type(method) in {staticmethod, classmethod} else method
-        is_assigned = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
-        is_generated = is_special(name) and is_assigned  # as by dataclass
-        is_watched = (is_assigned and not is_generated) or _may_have_state(method)
+
+        # A function that was defined in the class's body has a qualified name such as "Net.forward".
+        is_from_outside = type(method) is FunctionType and method.__qualname__ != f"{kind.__qualname__}.{name}"
+        # Decorators such as dataclass assign special methods like `__init__`. Those are no patches by the script.
+        is_patched = not is_special(name) and is_from_outside
+        is_watched = is_patched or _may_have_state(method)
+
         # The prefix covers Python's own `__annotations__`, `__annotate_func__` and the like.
         if name not in variables and not name.startswith("__annotat") and is_watched:
             variables[name + _METHOD_SUFFIX] = method
@@ -116,7 +120,7 @@ def is_generator_frame(frame: FrameType) -> bool:
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
     """Return the variables of a frame, except those with names such as `__file__`."""
-    return {name: value for name, value in _exchange(frame, {}).items() if not is_special(name)}
+    return {name: value for name, value in _assign_and_read(frame, {}).items() if not is_special(name)}
 
 
 def live_variables_of(frame: FrameType, top_of: syntax.Loop | None = None) -> dict[str, Any]:
@@ -128,14 +132,14 @@ def live_variables_of(frame: FrameType, top_of: syntax.Loop | None = None) -> di
 
 
 def assign(frame: FrameType, changes: dict[str, Any]) -> None:
-    _exchange(frame, changes)
+    _assign_and_read(frame, changes)
 
 
 def is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _exchange(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
+def _assign_and_read(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any]:
     """Assign `changes` to a frame's variables, and return a copy of all of them.
 
     Before Python 3.13, a function's `f_locals` is only a copy, which `PyFrame_LocalsToFast` writes back. It is also the

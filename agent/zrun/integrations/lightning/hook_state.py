@@ -83,7 +83,7 @@ class HookState:
     def restore(self, *, final: bool, finished: bool = False) -> None:
         """Put the loaded state into the objects.
 
-        A resume runs Lightning's start hooks again, which may reset that state. So driver.py calls this after each of
+        A resume runs start hooks and the collator again, which may change that state. So driver.py repeats this after
         them, and the last time with `final`.
 
         If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
@@ -113,9 +113,10 @@ class HookState:
             records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
 
         for name, changes in self._saved.pop("changed", {}).items():
-            values = {
+            changed = {
                 key: {"tensors": tensors, "on_cpu": key in changes["on_host"]}
                 for key, tensors in changes["values"].items()
             }
-            for key, record in (values | {key: {"omitted": ""} for key in changes["created"]}).items():
+            created = {key: {"omitted": ""} for key in changes["created"]}
+            for key, record in (changed | created).items():
                 records.setdefault(f"{name}.{key}", record)

@@ -196,7 +196,7 @@ class Tracker:
             return None
         if resumption.has_resumed():
             return True
-        # A script without countable steps has read its earlier files. zrun cannot tell whether that was a resume.
+        # If a script without countable steps has read its earlier files, zrun cannot tell whether that was a resume.
         return None if self._uncounted.were_read and not self._training.step else False
 
     def preserve(self, path: Path, attempt: int) -> Path:

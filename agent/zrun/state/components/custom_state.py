@@ -22,7 +22,7 @@ from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.digests import is_dense
 from zrun.watch.objects.shards import Replication, Shard, local_of, make_shard
 
-_STANDARD: Final = ("torch.", "accelerate.")
+_KNOWN_PACKAGES: Final = ("torch.", "accelerate.")
 """Packages whose state_dict() methods and hooks return only what is saved by name."""
 _HOOKS: Final = ("_state_dict_hooks", "_optimizer_state_dict_post_hooks")
 _PRE_HOOKS: Final = ("_state_dict_pre_hooks", "_optimizer_state_dict_pre_hooks")
@@ -31,7 +31,7 @@ _PRE_HOOKS: Final = ("_state_dict_pre_hooks", "_optimizer_state_dict_pre_hooks")
 def overrides_state_dict(kind: type) -> bool:
     return any(
         ("state_dict" in vars(base) or "_save_to_state_dict" in vars(base))
-        and not base.__module__.startswith(_STANDARD)
+        and not base.__module__.startswith(_KNOWN_PACKAGES)
         for base in kind.__mro__
     )
 
@@ -48,12 +48,12 @@ def has_custom_hooks(owner: Any) -> bool:
         hooks += table.values()
     if "state_dict" in attributes:
         hooks.append(attributes["state_dict"])
-    return not all(map(_is_standard, hooks))
+    return not all(map(_is_from_known_package, hooks))
 
 
-def _is_standard(hook: Any) -> bool:
+def _is_from_known_package(hook: Any) -> bool:
     function = getattr(hook, "func", hook)  # unwraps a functools.partial
-    return str(getattr(function, "__module__", "")).startswith(_STANDARD)
+    return str(getattr(function, "__module__", "")).startswith(_KNOWN_PACKAGES)
 
 
 class CustomState:
@@ -117,14 +117,19 @@ class CustomState:
         if not state and not saved["entries"]:
             return
 
-        def tensor(name: str) -> torch.Tensor:
-            target = saved["references"].get(name, name)
-            return live[target].detach() if target in live else placement.read(source, target, templates.get(name))
+        def load_tensor(name: str) -> torch.Tensor:
+            saved_name = saved["references"].get(name, name)
+            if saved_name in live:
+                return live[saved_name].detach()
+            return placement.read(source, saved_name, templates.get(name))
 
         # `state` still has the owner's standard entries, which have been restored by name already.
-        state.update(decode(saved["entries"], tensor))
+        state.update(decode(saved["entries"], load_tensor))
         load = self._owner.load_state_dict
-        load(state, **({"strict": False} if "strict" in inspect.signature(load).parameters else {}))
+        if "strict" in inspect.signature(load).parameters:
+            load(state, strict=False)
+        else:
+            load(state)
 
 
 class OmittedState(CustomState):

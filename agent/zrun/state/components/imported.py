@@ -115,7 +115,8 @@ class _Matcher:
         for name in set(stored_names.values()) & self.tensors.keys() & self._layout.tensors.keys():
             if name in self._with_master:
                 self.tensors[f"master/{name}"] = self.tensors[name]
-            self._cast(name, self._layout.tensors[name][0])
+            dtype, *_shape = self._layout.tensors[name]
+            self._cast(name, dtype)
 
         # The model's values are the results of get_extra_state(). They are renamed like the tensors.
         for name in [name for name in self.values if name.startswith(prefix)]:
@@ -229,7 +230,10 @@ def _public_fields(state: Mapping[str, Any]) -> set[str]:
 def _same_algorithm(saved: Mapping[str, Any], here: Mapping[str, Any]) -> bool:
     # Adam and AdamW have the same settings, and differ only in this value. Older versions of torch lack it.
     decay = {settings["decoupled_weight_decay"] for settings in (saved, here) if "decoupled_weight_decay" in settings}
-    return len(decay) < 2 and not (saved.keys() ^ here.keys()) & _ALGORITHM_SETTINGS
+    if len(decay) > 1:
+        return False
+    in_only_one = saved.keys() ^ here.keys()
+    return in_only_one.isdisjoint(_ALGORITHM_SETTINGS)
 
 
 def _content(entry: TensorEntry) -> list[str]:

@@ -35,9 +35,13 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
     elif loss.course is not None:
+        # The `course` says whether the loss is finite again, and names the script's last save before it went bad.
+        # The new course replaces the recorded one, but keeps that one's save if it names none.
         latest_record = job.bad_losses[-1]
-        healthy_save = loss.course.save or (latest_record.loss.course.save if latest_record.loss.course else None)
-        updated_loss = structs.replace(latest_record.loss, course=structs.replace(loss.course, save=healthy_save))
+        old_course = latest_record.loss.course
+        old_save = old_course.save if old_course else None
+        new_course = structs.replace(loss.course, save=loss.course.save or old_save)
+        updated_loss = structs.replace(latest_record.loss, course=new_course)
         job.bad_losses = [*job.bad_losses[:-1], replace(latest_record, loss=updated_loss, repeated_in=event.attempt)]
 
 

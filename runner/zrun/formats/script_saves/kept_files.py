@@ -41,7 +41,8 @@ def places(store: Path, name: Path, beside: Path) -> list[Path]:
 
 def name_in(attempt: int, path: Path, workdir: Path) -> Path:
     """Return the relative name for a file as `attempt` has left it. A file outside `workdir` keeps its whole path."""
-    return f"attempt-{attempt}" / path.relative_to(workdir if path.is_relative_to(workdir) else path.anchor)
+    base = workdir if path.is_relative_to(workdir) else path.anchor
+    return f"attempt-{attempt}" / path.relative_to(base)
 
 
 def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
@@ -55,8 +56,8 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
     """
     failure = OSError(f"no place for {path}")
     for place, transfer in product(candidates, means):
-        # Once any place exists, by this loop or by another rank, the remaining combinations do nothing.
-        if not any(map(os.path.lexists, candidates)):
+        is_kept = any(map(os.path.lexists, candidates))
+        if not is_kept:
             try:
                 place.parent.mkdir(parents=True, exist_ok=True)
                 transfer(path, place)

@@ -38,7 +38,7 @@ class OpenSave:
         self._active_at = 0.0
         """When the save last showed any activity."""
         self._sampled_at = 0.0
-        self._bytes = 0
+        self._bytes_at_sample = 0
 
     def file_opened(self) -> None:
         self._files += 1
@@ -67,9 +67,9 @@ class OpenSave:
         if not at_boundary and now - self._sampled_at >= _SAMPLE_S:
             self._sampled_at = now
             written = _bytes_written(counters)
-            if written - self._bytes >= _PROGRESS_BYTES:
+            if written - self._bytes_at_sample >= _PROGRESS_BYTES:
                 self._active_at = now
-            self._bytes = written
+            self._bytes_at_sample = written
 
         # `phase()` returns (phase, name). A training thread that calls from the phase SAVE was saving until now.
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:

@@ -105,40 +105,40 @@ def fail_attempt(
 
 
 def check_member(context: EventContext, node: Member) -> None:
-    """Handle a node report that itself shows that the attempt cannot continue.
-
-    The effect depends on the job's stage:
-
-        The node reports                           TRAINING        SETTLING     ENDING       LEAVING
-        a failed rank                              fail_attempt    -            -            force_stop
-        a new agent (`boot`) without the ranks     fail_attempt    lost node    lost node    -
-        idle, but has `seen` the attempt's order   fail_attempt    lost node    -            -
-
-    A lost node is added to the incident that is already open.
-    """
+    """Handle a node's report if it shows that a rank has failed, or that the node's ranks are gone."""
     job = context.job
     current = job.current
     assignment = current.assignment_of(node.name) if current is not None else None
     if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
         return
 
+    has_new_agent = node.boot != assignment.boot
     runs_attempt = node.attempt == current.number and node.doing is not Doing.IDLE
-    ended_itself = not runs_attempt and node.doing is Doing.IDLE and node.seen >= current.number
-    if node.boot != assignment.boot and runs_attempt:
-        _adopt(current, node)  # the agent restarted but reports that the attempt is still running
+    if has_new_agent and runs_attempt:
+        _adopt(current, node)  # the agent has restarted, but reports that the attempt is still running
+        return
+
+    has_failed_rank = runs_attempt and node.doing is Doing.FAILED
+    # `seen` is the newest attempt that the agent was ordered to run. So this node is not just waiting for its order.
+    has_ended_ranks = node.doing is Doing.IDLE and node.seen >= current.number
+    if job.stage in TRAINING:
+        if has_failed_rank:
+            fail_attempt(context, summary=f"a rank on {node.name} failed")
+        elif has_new_agent:
+            summary = f"the agent of {node.name} restarted: its workers are gone"
+            fail_attempt(context, lost_node=node.name, summary=summary)
+        elif has_ended_ranks:
+            summary = f"the workers on {node.name} are gone: its agent ended them"
+            fail_attempt(context, lost_node=node.name, summary=summary)
     elif job.stage in LEAVING:
-        if runs_attempt and node.doing is Doing.FAILED:
+        if has_failed_rank:
             force_stop(context)
-    elif job.stage not in TRAINING:  # SETTLING or ENDING
-        gave_up = ended_itself and job.stage is Stage.SETTLING and not _lost_coordinator(job)
-        if not runs_attempt and (node.boot != assignment.boot or gave_up):
+    else:
+        # The job is SETTLING or ENDING, so an incident is open already. A node is right to end its ranks in ENDING,
+        # where that is its order, and when it has lost the coordinator.
+        gave_up = has_ended_ranks and job.stage is Stage.SETTLING and not _lost_coordinator(job)
+        if has_new_agent or gave_up:
             _add_lost_node(context, node)
-    elif runs_attempt and node.doing is Doing.FAILED:
-        fail_attempt(context, summary=f"a rank on {node.name} failed")
-    elif not runs_attempt and node.boot != assignment.boot:
-        fail_attempt(context, lost_node=node.name, summary=f"the agent of {node.name} restarted: its workers are gone")
-    elif ended_itself:
-        fail_attempt(context, lost_node=node.name, summary=f"the workers on {node.name} are gone: its agent ended them")
 
 
 def handle_node_lost(context: EventContext, node: Member) -> None:
