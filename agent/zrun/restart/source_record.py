@@ -1,6 +1,9 @@
 """Keeps the *record* of a rank's source files and settings, from which the next attempt learns what was edited.
 
-The record is a file in the run directory, which maps each of those files to its digest. sources.py feeds it.
+The record is a JSON file in the run directory, which maps each of those files to its digest.
+
+A script may also rewrite a file that it reads, such as progress.json, and that is no edit. So a file that any rank
+writes gets a *result mark*, a small file in the run directory which tells the next attempt to ignore its changes.
 """
 
 import json
@@ -47,17 +50,13 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory. A file that any rank writes is a *result* instead. It gets a *mark* in the run
-    directory, so that its changes are not reported as edits. A file that did not exist yet is marked only with
-    `marks_new_files`, which is for rank 0, because each rank may write its own shards.
-
-    The script's threads wait for the run directory only while it answers. Writes that meet a stall follow after it.
+    or lie below the working directory. A hook in restart/sources.py calls `read` or `written` for each opened file.
     """
 
     def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
         self._record = record
         self._marks_new_files = marks_new_files
-        self._run = RunFolder(record.parents[1])
+        self._run = RunFolder(record.parents[1])  # the record is RUN/audit/sources-RANK.json
         self._below_workdir = os.path.join(Path.cwd(), "")  # noqa: PTH118 - with a final slash
         self._named = set(map(_absolute, named))
         self._opened = _FirstFiles()
@@ -70,12 +69,13 @@ class Sources:
 
     @cached_property
     def _storage(self) -> StorageThread:
+        """The thread that does the writing, so that a stalled file system does not hold the script up for long."""
         return StorageThread()
 
     def edited(self) -> list[str]:
         """Return the files that differ from the previous attempt's record, and keep their new digests for this one."""
         previous = sources.read(self._record)
-        self._digests = sources.digests(previous)
+        self._digests = sources.digests(previous)  # the same files, as they are now
         return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
 
     def read(self, name: str) -> None:
@@ -134,6 +134,7 @@ class Sources:
                 self.add(())  # only to write the record
 
     def add(self, files: Iterable[str]) -> None:
+        """Add the digests of those files that are new to the record, and write it."""
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
             self._digests |= sources.digests(file for file in files if file not in self._digests)
             self._storage.post(partial(_replace, self._record, json.dumps(self._digests)))

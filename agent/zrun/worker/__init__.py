@@ -1,9 +1,10 @@
 """The API for training scripts: `from zrun.worker import Session, Loader`.
 
-They are imported lazily, so that importing this package does not import torch.
+`__getattr__` imports each name at its first use, so that importing this package does not import torch.
 """
 
-TYPE_CHECKING = False  # `python -m zrun.worker` gets here while the user's files can still shadow standard modules
+# This is not imported from `typing`: under `python -m zrun.worker`, a user's file could still shadow that module here.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
@@ -20,15 +21,17 @@ __all__ += ["SaveAdapter", "SaveRequests"]
 
 def __getattr__(name: str) -> "Any":
     if name in __all__:
-        import torch  # noqa: F401 - its instrumentation must not find one of the modules below half imported
+        # Importing torch installs zrun's hooks. That comes first, so that they find no module below half imported.
+        import torch  # noqa: F401
 
         from zrun.worker.startup.seeds import api_used
 
-        api_used()
+        api_used()  # a script that uses this API gets the job's seed, even if the scan of its source has missed the use
+
     if name == "Session":
         from zrun.worker.startup.launcher_variables import protect_snapshots
 
-        protect_snapshots()
+        protect_snapshots()  # changes how NCCL's errors are handled, so that a snapshot at a fault has no partial data
         from zrun.state.session.session import Session
 
         return Session
@@ -39,8 +42,8 @@ def __getattr__(name: str) -> "Any":
     if name in ("SaveAdapter", "SaveRequests"):
         from zrun.restart.saves import save_requests
 
-        return getattr(save_requests, name)
-    if name in __all__:
+        return getattr(save_requests, name)  # that module imports SaveAdapter too
+    if name in __all__:  # the remaining names are those for engine adapters
         from zrun.watch.objects.engines import adapter, registry
 
         return getattr(registry if name == "register_adapter" else adapter, name)

@@ -52,6 +52,7 @@ def measure_bandwidth(device: torch.device) -> float:
     assert group is not None
     for count in SIZES + (_GPU_SIZES if device.type == "cuda" else ()):
         seconds = time_collective("all_reduce", count, device, group)
+        # A small tensor says little about bandwidth, so it ends the search only if it is ten times as slow.
         is_mostly_latency = count < 1 << 20
         if seconds >= (10 if is_mostly_latency else 1) * _LONG_ENOUGH_S:
             break

@@ -98,6 +98,7 @@ def _report_no_error(folder: RunFolder, attempts: list[int]) -> None:
 def _faults(target: Target, attempts: list[int]) -> list[tuple[int, IncidentSummary]]:
     """Return each of these attempts that an incident ended, with that incident."""
     faults = [incident for incident in target.status()["incidents"] if not incident["suspicion"]]
+    # An incident that names no attempt has 0 there, and is taken to match each one.
     return [(attempt, incident) for attempt in attempts for incident in faults if incident["attempt"] in {0, attempt}]
 
 
@@ -192,7 +193,7 @@ def _with_earlier_attempts(
             continue  # this attempt has left no logs
 
         if first_error:
-            lines = earlier_lines or lines
+            lines = earlier_lines or lines  # the earliest attempt with an error wins
         else:
             lines = earlier_lines + lines
             if tail and len(lines) >= tail:

@@ -97,7 +97,7 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
     for part in Part:
         old = before.parts.get(part, {})
         new = now.parts.get(part, {})
-        # In spite of their type, these are all pairs of values. Those that have changed are selected below.
+        # Every value that both records have is a candidate for a change. Those that really differ are selected below.
         pairs = [ChangedValue(part, name, old[name], new[name]) for name in new if name in old]
 
         floor = _SMALL_LOSS if part is Part.LOSSES else 0.0

@@ -59,9 +59,13 @@ class NodeMachine:
         return actions
 
     def deadline(self) -> float | None:
-        """Return when TimeUp is due. Each value must use the same expression as the check that it triggers."""
+        """Return the earliest time at which something falls due. The agent then sends the event TimeUp.
+
+        Each time must be computed exactly as in the check that acts on it, or TimeUp could come with nothing to do.
+        """
         state = self.state
         record = self.state.record
+        # A rank that has exited before the others, or is still unwinding an exception, counts as failed after a while.
         due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
         if state.collecting:
             due.append(state.collect_until)
@@ -75,11 +79,11 @@ class NodeMachine:
             due.append(record.lost_until)
 
         waits = (
-            finish.linger_at(state),
-            finish.cleanup_deadline(state, stop.wanted_ending(state)),
+            finish.linger_at(state),  # for processes that outlive their script
+            finish.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
-            record.write_until,
+            record.write_until,  # for the write of a snapshot to disk
         )
         due += [at for at in waits if at is not None]
         return min(due) if due else None
@@ -141,7 +145,7 @@ class NodeMachine:
                 self._order_received(order)
             case e.PreviousAgentFound():
                 self._request_cleanup("cleaning up after a previous agent")
-            case e.ShimReady(left, removed):
+            case e.ShimReady(left, removed):  # a new shim first cleans up, and lists what it has left and removed
                 state.shim_ready = True
                 state.shim_requested = False
                 state.record_cleanup(left, removed)
@@ -154,7 +158,7 @@ class NodeMachine:
             case e.SetupEnded(failure):
                 state.record.setup_running = False
                 state.record.setup_until = None
-                # After a failure, the next attempt must run the setup commands again.
+                # `state.setup` says that the setup commands must still run, as they must again after a failure.
                 state.setup = failure is not None
                 state.record.node_failure = failure if state.doing == Doing.SETUP else None
             case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
@@ -179,7 +183,7 @@ class NodeMachine:
                 state.record.port = port
                 background.reset_after_launch(state)
                 for rank in ranks:
-                    state.record.worker(rank)
+                    state.record.worker(rank)  # creates the rank's record
             case e.RankSeen(rank, pid):
                 state.record.worker(rank).pid = pid
             case e.RankExited():
@@ -189,6 +193,7 @@ class NodeMachine:
             case e.RankEventRead(rank, note):
                 state.record.apply_rank_event(rank, note, state.now)
 
+            # A *member* is a rank that the script has started itself, as with mp.spawn.
             case e.MemberJoined():
                 state.record.add_member(event, state.now)
             case e.MembersRead(group, heartbeats):
@@ -213,7 +218,8 @@ class NodeMachine:
             case e.PreemptRequested():
                 state.term_seen = True
             case e.GracefulShutdown(within_s, why):
-                if not state.has_peers:  # multi-node stops need the coordinator
+                # A job's only node can save and stop `alone`. A stop of several nodes needs the coordinator.
+                if not state.has_peers:
                     state.alone = Ending(End.SAVE, within_s, why, signalled=True)
             case e.ImmediateShutdown(why):
                 state.leave = why
@@ -226,7 +232,7 @@ class NodeMachine:
                 background.handle_standby_event(state, event)
             case e.SnapshotPersisted(result):
                 snapshots.end_write(state, result)
-            case e.OutlookChanged():
+            case e.OutlookChanged():  # the signs that this node may soon lose its allocation
                 state.outlook = event
             case e.TimeUp():
                 pass
@@ -267,6 +273,7 @@ class NodeMachine:
 
         if not finish.all_succeeded(state):
             if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+                # The ranks' coming exits are consequences of the shim's death, so treat them as ended by zrun.
                 self._signalled([worker.rank for worker in state.record.living], event.unix)
                 cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
                 state.record.node_failure = Failure(
@@ -281,7 +288,8 @@ class NodeMachine:
             stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
 
         if self._shim_deaths < MAX_SHIM_DEATHS:
-            if orphans:  # not killed yet, because the cleanup reads which shared memory they have mapped
+            # The ranks are frozen and not killed yet, because the cleanup reads which shared memory they have mapped.
+            if orphans:
                 state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
             self._request_cleanup("cleaning up after a shim that died")
         else:
@@ -354,19 +362,21 @@ class NodeMachine:
         record = self.state.record
         record.killing = False
         record.torchrun = False
-        record.swept = True
+        record.swept = True  # the attempt has been cleaned up
         snapshots.track_snapshots(state)
 
         for worker in (*record.workers.values(), *record.living_children):
             if worker.alive:  # the shim never saw this rank start, or missed its exit
                 worker.ended_at = state.now
-                # An exit at or after zrun's signal counts as zrun's doing, and not as a cause of failure.
+                # An exit at or after zrun's signal counts as zrun's doing, and not as a cause of failure. These two
+                # times make that true of this rank, even if it was never signalled.
                 worker.signalled_unix = worker.signalled_unix or 0.0
                 worker.ended_unix = max(worker.ended_unix, worker.signalled_unix)
 
         if state.doing == Doing.STOPPING:
             state.transition(Doing.IDLE)
         elif record.relaunching and state.doing == Doing.STARTING:
+            # The ranks were killed only because they had an outdated port for the store.
             start.reset_for_relaunch(state)
 
     # -- due actions -----------------------------------------------------------------------------------------------

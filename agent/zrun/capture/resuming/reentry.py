@@ -58,6 +58,7 @@ class ReentryHost(Protocol):
     passes: Passes
     """Follows the iterators of DataLoaders."""
     logs: Logs
+    """Follows the script's log files."""
     files: ChangedFiles
 
     def found_no_state(self) -> None:
@@ -74,7 +75,8 @@ class Reentry:
     """One resume. The edited loops call its hooks with their level, which is 0 for the outermost, and their frame.
 
     It deals with one level at a time, from the outermost. The state is loaded at the first `enter` at which the models
-    exist, and the variables are put back before each inner header is evaluated, and once more at the end.
+    exist. The variables are then restored several times, because the headers and prologues run again: each must see the
+    saved values, and may change them.
     """
 
     def __init__(self, host: ReentryHost, resume: LoopResume, loop: CapturedLoop) -> None:
@@ -95,6 +97,7 @@ class Reentry:
         self._step_skipper: StepLoopSkipper | None = None
 
         self._passes_of_set_up: list[LoopPass] = []
+        """The DataLoaders' iterators that the script has made before its loops."""
         self._script_loaded_checkpoint = False
         self._has_checked_settings = False
 
@@ -115,7 +118,7 @@ class Reentry:
         return self._nest.levels[self._level].place
 
     def _is_current(self, level: int, frame: FrameType) -> bool:
-        """Whether the call comes from the loop that is skipping. Raises RefusalError if one has run past its pass."""
+        """Whether the call comes from the loop that is skipping. Raises RefusalError."""
         was_entered = level < len(self._frame_ids) and self._frame_ids[level] == id(frame)
         if self.is_over or not was_entered:
             return False
@@ -128,6 +131,7 @@ class Reentry:
 
     def enter(self, level: int, frame: FrameType) -> None:
         """Prepare a loop, just before its header is evaluated."""
+        # Ignore a loop that is not the next one to resume, or whose function was called from another place.
         is_next = not self.is_over and level == self._level == len(self._frame_ids)
         if not is_next or not self._nest.is_entered_at(level, self._nest.own.frames(frame)):
             return
@@ -140,8 +144,10 @@ class Reentry:
 
         self._frame_ids.append(id(frame))
         if self._loaded is None:
+            # A script may create its optimizer inside the outermost loop. The load then waits for the second level.
             self._load(frame, is_last_chance=level > 0 or self._is_innermost)
-        # An outermost `for` header must see the set-up's values, so there `over` restores the variables after it.
+        # An outermost `for` header, such as `range(start, 9)`, was first evaluated with the set-up's values, and must
+        # see those again. For that loop, `over` restores the variables afterwards.
         if level > 0 or isinstance(self._nest.levels[level].loop, ast.While):
             self._restore_variables(frame)
 
@@ -149,7 +155,7 @@ class Reentry:
         """Return what the loop is to iterate over."""
         if not self._is_current(level, frame):
             return iterable
-        if level == 0:  # its header has seen what it saw in the first attempt
+        if level == 0:  # the header has been evaluated, so the saved values can no longer affect it
             iterable = self._including_saved_pass(iterable)
             self._restore_variables(frame)
         self._begin_skipping(frame, header_layers.layers_of(iterable))
@@ -165,7 +171,7 @@ class Reentry:
             return False
         # A `while` loop has no skipper, because restoring the variables takes it to its saved pass.
         if level in self._skippers and not self._skippers[level].is_saved_pass(frame):
-            self._host.rank.progressed()
+            self._host.rank.progressed()  # a long skip must not look like a hang
             self._skippers[level].skip(frame, self._resume.values["step"])
             return True
 
@@ -187,7 +193,8 @@ class Reentry:
     # Loading
 
     def _end_set_up(self) -> None:
-        # A barrier, because the tracker now moves back earlier attempts' output, which no rank's set-up may see.
+        # Earlier attempts' output may have been renamed to hide it from the set-up, and `set_up_passed` moves it back.
+        # So first wait until every rank has finished its set-up.
         self._host.on_all_ranks(True)
         self._host.tracker.set_up_passed()
         self._host.files.protected.set_up_ended()
@@ -213,7 +220,7 @@ class Reentry:
         self._resume.load(components)
         self._loaded = LoadedState(self._loop, components, self._host.passes, self._resume.refuse)
         self._risks_at_load = self._host.rank.count_risks()
-        self._prologue_files.begin()
+        self._prologue_files.begin()  # watches what the repeated prologue does to files
 
     # Finding the saved pass
 
@@ -221,6 +228,7 @@ class Reentry:
         """Return what identifies the current loop's saved pass: the integers among its variables, and a digest."""
         if self._loaded is not None:
             return self._loaded.facts.marks[self._level]
+        # Only the outermost loop can skip before the load. The save's metadata has its mark too, in a list of one.
         outermost: Mark = self._resume.values["position"]["outermost"][0]
         return outermost
 
@@ -294,24 +302,26 @@ class Reentry:
         loaded = self._loaded
         assert loaded is not None
 
-        # 1. The skipping is over. Restore the variables, and then the positions of the iterators among them.
+        # 1. The skipping is over, so the DataLoaders deliver real batches from now on.
         host.passes.before_read = None
         host.passes.end_serving()
+
+        # 2. Restore the variables' values, and then move the iterators among them to their saved positions.
         self._restore_variables(frame)
         restorer = loaded.restore_variables(self._scopes(frame), moves_iterators=True)
         self._check_headers(restorer)
-        loaded.restore_idle_loaders(restorer)
-        # Reading batches again may have changed values.
+        loaded.restore_idle_loaders(restorer)  # those that were between two epochs
+        # Moving an iterator reads batches, which runs the script's code and may have changed variables again.
         loaded.restore_variables(self._scopes(frame), moves_iterators=True)
 
-        # 2. Compare all with the saved state.
+        # 3. Undo the prologue's changes to buffers and random generators, and compare everything with the saved state.
         loaded.undo_prologue()
         loaded.compare(self._scopes(frame))
         differences = self._tolerable_differences()
         self._prologue_files.end()
 
-        # 3. Agree with the other ranks on the outcome, put the files back, and hand over to the saving.
-        loaded.continue_history()
+        # 4. Agree with the other ranks on the outcome, put the files back, and hand over to the saving.
+        loaded.continue_history()  # later saves must know which values the earlier attempts have changed
         is_exact = self._resume.settle(differences)
         host.files.protected.put_back(loaded.facts.logs)
         host.logs.resumed(loaded.facts.logs)
@@ -319,18 +329,20 @@ class Reentry:
         loaded.release()
         self._forget()
         host.resumed(frame, feeders, is_exact=is_exact)
-        # Once more, so that nothing above can have used up the script's random numbers.
+        # The calls above may have drawn random numbers, so the random generators are restored last.
         rng.apply(loaded.generators)
 
     def _check_headers(self, restorer: GraphRestorer) -> None:
         """Raise RefusalError if an iterator in a loop's header has not been restored.
 
-        The loops go on with what their headers have given them, even if a variable has got something else.
+        A running loop keeps the iterator that its header gave it. Assigning a new one to a variable does not help it.
         """
         layers = [(level, layer) for level, skipper in self._skippers.items() for layer in skipper.layers]
         for level, layer in layers:
+            # `misplaced` has the variable's path for each built-in iterator that is not at its saved position.
             if (path := restorer.pairing.misplaced.get(id(layer))) is not None:
                 raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
+            # An outer loop's iterator with a state of its own is saved only if a variable refers to it.
             if level < self._level and header_layers.keeps_state(layer, is_saved=restorer.pairing.has_paired(layer)):
                 place = self._nest.levels[level].place
                 raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
@@ -342,6 +354,7 @@ class Reentry:
             differences[Part.SAMPLES] = self._host.passes.other_order
         elif self._step_skipper is not None and self._step_skipper.has_other_item:
             differences[Part.SAMPLES] = f"the loop at {self._place} gives other items than before"
+        # A risk that was reported since the load is taken to come from restoring the DataLoaders' workers.
         if self._host.rank.count_risks() > self._risks_at_load:
             differences[Part.GENERATORS] = "the workers of a DataLoader could not be restored"
         return differences

@@ -1,8 +1,13 @@
-"""Recognizes the saved *pass*, or iteration, of a `for` loop that is skipping its body after a restart.
+"""Recognizes the *pass*, or iteration, of a `for` loop in which the state was saved.
 
-A pass is known by its *mark*: the integers among the loop's variables, and a digest of all of them. The *header* is the
-expression after `in`, and its *layers* are the nested iterables, of which `enumerate(tqdm(loader))` has three.
-A RefusalError says that the resume cannot be exact.
+After a restart, the loop skips its body until it comes to that pass (reentry.py). At the top of each pass, the caller
+asks `is_saved_pass`, and calls `skip` if it is not. A RefusalError says that the resume cannot be exact.
+
+In `for i, batch in enumerate(tqdm(loader))`, saved when `i` was 40:
+
+    the *header* is    the expression after `in`
+    its *layers* are   the nested iterables: the enumerate, the tqdm and the loader
+    the *mark* is      the integers among the loop's variables, [40], and a digest of both `i` and `batch`
 """
 
 import sys
@@ -20,11 +25,11 @@ from zrun.capture.script.tracer import Feeders, trace_feeders
 
 _SPARE_PASSES: Final = 1000
 _PASSES_PER_STEP: Final = 256
-"""A loop that skips more than these allow will never come to its saved pass."""
+"""A loop is given up once it has skipped this many passes for each saved step, and the spare ones."""
 
 
 class Skipper:
-    """Follows an outer loop, such as that over the epochs."""
+    """Finds the saved pass of an outer loop, such as that over the epochs. `level` describes the loop's source."""
 
     def __init__(self, level: Level, layers: list[Any], saved_mark: Mark) -> None:
         self.level = level
@@ -42,6 +47,7 @@ class Skipper:
                 raise self._other_items()
             return True
 
+        # Nothing counts the passes, so only the item itself can identify the saved one.
         if digest != self._saved_digest:
             return False
         self._check_unique()
@@ -72,13 +78,13 @@ class Skipper:
 
 
 class StepLoopSkipper(Skipper):
-    """Follows the innermost loop, whose header may also draw from DataLoaders and from generators.
+    """Finds the saved pass of the innermost loop, whose header may also read from DataLoaders and Python generators.
 
-    Each DataLoader is restored at the header's first read from it. It then *serves* stand-ins for the batches that were
-    read before the save, so that `enumerate` counts them, and is *in place* once it has served them all.
+    A DataLoader is moved to its saved position at the header's first read from it. But `enumerate(loader)` must still
+    count up to 40. So the loader first serves a stand-in for each batch that was read before the save.
 
-    The generators, or *feeders*, are found by a trace while the header runs. Their integer variables, or *counters*,
-    tell how far they have come.
+    A generator, such as `prefetch(loader)`, simply runs again. The generators that feed the loop, its `feeders`, are
+    found by tracing the header. Their integer variables, or `counters`, tell how far they have come.
     """
 
     def __init__(
@@ -87,14 +93,14 @@ class StepLoopSkipper(Skipper):
         super().__init__(level, layers, loaded.facts.marks[-1])
         self.feeders: Feeders | None = None
         self.feeding: list[LoopPass] = []
-        """The restored passes over DataLoaders from which the header reads."""
+        """The restored DataLoaders from which the header reads. A LoopPass follows one whole `iter(loader)`."""
         self.has_other_item = False
         """The saved pass was found, but the data come in another order."""
         self._loaded = loaded
         self._passes = followed
         self._begun_in_set_up = begun_in_set_up
         self._spans_epochs = False
-        """The header reads from an iterator that the set-up has made."""
+        """The header reads from a DataLoader's iterator that was made before the loops, and so outlasts an epoch."""
 
     def trace_header(self, frame: FrameType) -> None:
         """Collect the feeders while the header produces its next item. `is_saved_pass` ends the trace."""
@@ -146,9 +152,9 @@ class StepLoopSkipper(Skipper):
         return True
 
     def _is_told_by_feeders(self, feeders: Feeders) -> bool:
-        """Return whether the feeders' variables tell equal items apart.
+        """Return whether the generators' variables tell equal items apart, so that a match can be trusted.
 
-        No state is taken in a loop's first pass, so a match there shows that they do not.
+        zrun never saves in a loop's first pass. If that pass matches already, two passes evidently look the same.
         """
         return self._skipped > 0 and bool(feeders.scopes())
 

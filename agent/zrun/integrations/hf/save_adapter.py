@@ -30,6 +30,7 @@ class TrainerSaves(StagedSaves):
         args = trainer.args
         # With `enable_jit_checkpoint`, Trainer's own handler saves at a stop signal, so no extra save is needed.
         handler_saves = getattr(args, "enable_jit_checkpoint", False) and sigterm.awaited_signal(current_rank())
+        # The trials of a hyperparameter search get no extra saves either.
         self.enabled = args.save_strategy != "no" and not handler_saves and trainer.hp_search_backend is None
 
     def place(self, step: int) -> Path:

@@ -43,7 +43,11 @@ class ModelChanges:
         self._unfrozen_names: set[str] = set()
 
     def capture(self) -> dict[str, Any]:
-        """Return this rank's changes, which are empty for most models."""
+        """Return this rank's changes, which are empty for most models.
+
+        After unfreezing `bias` under DDP, they are {"requires_grad": {"bias": True}, "parameters": {"bias": (tensor,
+        [its state in each optimizer])}}.
+        """
         with (self._training_mode or nullcontext)():
             index = index_module(self.model)
             flags = _flags(index)

@@ -55,7 +55,7 @@ class SaveAdapter:
 
 
 class StagedSaves(SaveAdapter):
-    """A program that can be told where to write. Its `save` is forced only for a remote place.
+    """A program that can be told where to write. If `place` returns None, zrun falls back on a forced `save`.
 
     The integration must also keep the paths in `extra_saves_of(rank)` out of the program's rotation.
     """
@@ -93,7 +93,7 @@ class ExtraSaveOutcome:
 def problem_of(action: Callable[[], object]) -> str:
     """Run a part of the program's save, and return its error message, if any."""
     rank = current_rank()
-    rank.catches_errors = True
+    rank.catches_errors = True  # an exception in the action will not end the script
     try:
         with in_phase(rank, Phase.SAVE):
             action()
@@ -133,8 +133,9 @@ def save_extra(adapter: SaveAdapter, step: int, on_any_rank: OnAnyRank) -> Extra
     rank = current_rank()
     extras = extra_saves_of(rank)
     with in_phase(rank, Phase.SAVE), _without_making_room():
-        shield = Shield(extras, forced=True)  # before the barrier, while no rank has begun to write
-        # `requested` means that the user has asked for this save, which is then kept for good. Only rank 0 knows that.
+        # The shield tells new files by their time, so it is made before the barrier below lets any rank write.
+        shield = Shield(extras, forced=True)
+        # A save that the user has asked for is kept for good. On rank 0, `close` returns whether this is one.
         requested = on_any_rank(extras.user_requests.close())
         if isinstance(adapter, StagedSaves) and (target := adapter.place(step)) is not None:
             return _save_staged(adapter, step, Staging(extras, target), on_any_rank, requested=requested)
@@ -147,6 +148,7 @@ def _without_making_room() -> Iterator[None]:
 
     zrun's exact state is worth more than an extra save.
     """
+    # That rule frees space through the entries of `room.holders`.
     holders = [*room.holders]
     room.holders.clear()
     try:
@@ -172,6 +174,7 @@ def _save_staged(
             adapter.make_newest(step)
 
     def follow_up() -> None:
+        """Run what had to wait for the save's final name, such as the program's callbacks."""
         for action in staging.when_published:
             action()
         adapter.published()
@@ -185,15 +188,17 @@ def _save_staged(
             staging.abandon()
             return ExtraSaveOutcome(problem=problem)
 
-    # A node that does not share the folder with rank 0 renames its own part.
+    # On a node that does not share the folder with rank 0, the hidden folder is still there. So every other rank tries
+    # the rename too, and whoever succeeds looks after that node's part.
     has_published = is_rank_zero or staging.publish_own(step, requested=requested)
     if has_published:
         staging.clean_up()
     on_any_rank(has_published)  # only a barrier: all files now have their final names
+
     problem = problem_of(follow_up)
     on_any_rank(has_published)  # another barrier: no rank adds to the save any more
     if has_published:
-        extra_saves_of(rank).record_follow_up(staging.target)
+        extra_saves_of(rank).record_follow_up(staging.target)  # the callbacks may have added files
         supersede(adapter, staging.target, step)
     return ExtraSaveOutcome(str(staging.target), problem)
 

@@ -1,10 +1,11 @@
-"""Recognizes the readings of a clock among a script's values. They mean nothing to another process.
+"""Recognizes the readings of a clock among a script's attributes, because a resume must not restore them as they are.
 
-A restored start time would count the time in the queue, and a monotonic clock differs between hosts. A number is
-taken for a reading only if it fits a clock and the code agrees, because a count of tokens may be as large as a date.
+A restored start time would count the time in the queue, and a monotonic clock differs between hosts. So a save stores
+a reading as the clock's name and a number of seconds from now, and the resume computes a new value with `reading`.
 
-For example, `self.deadline = time.time() + 600` fits the clock "time", because it lies between the start of the process
-and a month from now. The code agrees, because the attribute is computed from a call of `time`.
+A count of tokens may be as large as a Unix time. So a number is taken for a reading only if it is in a clock's range,
+and the class's source agrees. `self.deadline = time.time() + 600` passes both tests: the value lies between the start
+of the process and a month from now, and it is computed from a call of `time`.
 
 The same look at the code also recognizes the paths of temporary files, which a restart may not find.
 """
@@ -29,6 +30,7 @@ _CLOCKS: Final[dict[str, Callable[[], Any]]] = {
 _PER_SECOND: Final = {"time": 1, "time_ms": 10**3, "time_ns": 10**9, "monotonic": 1, "monotonic_ns": 10**9}
 _DATE: Final = "datetime"
 _UTC_DATE: Final = "datetime_utc"
+"""The clock of a datetime with any time zone, which is restored in UTC. `_DATE` is that of one without a zone."""
 _FURTHEST_DEADLINE_S: Final = 31 * 86400
 _CLOCK_WORD: Final = re.compile(r"(^|_)(time|timer|timestamp|clock|now|monotonic|perf_counter|deadline)($|_)")
 _MONOTONIC_CALL: Final = re.compile(r"(monotonic|perf_counter)(_ns)?|default_timer|_?(clock|now)")
@@ -36,13 +38,14 @@ _TEMPORARY: Final = frozenset({"mkdtemp", "mkstemp"})
 
 
 class Clocks:
-    """Judges the values of one training. A reading is stored as its clock and its distance from the present."""
+    """Tells which of one training's values are readings. `source` has the syntax trees of the classes' methods."""
 
     def __init__(self, source: MethodSource) -> None:
         self._source = source
         self._calls: dict[tuple[type, str], set[str]] = {}
+        """The cache of `_calls_behind`."""
         self._leads: dict[str, tuple[Any, float]] = {}
-        """By path, a reading and how far it lay ahead when it was first seen."""
+        """For each attribute's path, its latest reading and what `lead_s` has returned for it."""
         age_s = _process_age_s()
         self._earliest = {name: read() - age_s * _PER_SECOND[name] for name, read in _CLOCKS.items()}
         """What each clock read when this process began. A smaller number cannot be one of its readings."""
@@ -74,9 +77,10 @@ class Clocks:
         return is_path and not _TEMPORARY.isdisjoint(self._calls_behind(owner, attribute))
 
     def lead_s(self, path: str, clock: str, value: Any) -> float:
-        """Return how far ahead a reading lay when it was first seen. A resume sets it as far ahead again.
+        """Return how far in the future the reading at `path` lay when it was first seen.
 
-        That is about 600 for `time.time() + 600`, and 0 for a start time.
+        For `time.time() + 600`, that stays about 600 in all later saves, so a resume gets the whole ten minutes again.
+        For a start time it is 0, so a resume starts counting anew.
         """
         if path not in self._leads or self._leads[path][0] != value:
             self._leads[path] = value, max(0.0, offset_s(clock, value))
@@ -93,7 +97,7 @@ class Clocks:
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:
         """Return the names of the functions from whose results the class computes this attribute.
 
-        Those inside a difference do not count, because that is a duration.
+        Calls inside a subtraction do not count, because `time.time() - start` is a duration and no reading.
         """
         if (owner, attribute) not in self._calls:
             calls = self._calls[owner, attribute] = set()
@@ -130,7 +134,7 @@ def reading(clock: str, seconds: float) -> Any:
 
 
 def _process_age_s() -> float:
-    """Return the time since this process began, or a generous guess."""
+    """Return the time since this process began, with a margin of a second. If that is unknown, guess an hour."""
     try:
         with open("/proc/self/stat") as file:  # noqa: PTH123
             # Field 22, the start time in hundredths of a second since boot. Field 3 follows the command's ")".

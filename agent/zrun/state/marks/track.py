@@ -19,6 +19,7 @@ _CHEAP_S: Final = 0.05
 _CHECKED_BATCHES: Final = 4
 """If the marks allow it, a seek is checked by at least this many batches of each worker."""
 _DIGESTS: Final = 128
+"""How many of the latest batches' digests are kept, in addition to those within a Track's `look_back`."""
 _FIRST_DIGESTS: Final = 32
 
 
@@ -28,11 +29,14 @@ class Mark:
 
     position: int
     parts: list[dict[str, Any]]
-    """The stream's state in each process that reads it. Workers that had batches left come in the order of turns."""
+    """One entry for each process that reads the stream, with the stream's state there under the key "state".
+
+    Workers that had batches left are listed in the order in which the loader would ask them next.
+    """
     digest: int | None = None
     """The digest of the batch that follows the mark."""
     read_s: float = 0.0
-    """See `Track.read_s`."""
+    """How long it would take to read the pass again up to the mark."""
 
 
 class Track:
@@ -51,8 +55,9 @@ class Track:
         self.origin: Mark | None = None
         """The mark at position 0."""
         self.obstacle = ""
-        """Why the pass has no marks."""
+        """Why no marks can be taken in this pass, or "" if they can."""
         self.first_digests: list[int | None] = []
+        """The digests of the pass's first batches, by which a resume notices that a stream has started over."""
         self.state_changes = False
         """Two marks have had different states. Some streams' state_dict() does not hold their position."""
 
@@ -61,6 +66,7 @@ class Track:
         self._marks: deque[Mark] = deque()
         self._digests: deque[int | None] = deque(maxlen=_DIGESTS + look_back)
         self._cost_s = 0.0
+        """How long the latest mark took."""
         self._due_at = 0.0
         self._last_mark_position = 0
         """The position of the latest mark, even if it was dropped because its state was not new."""
@@ -79,8 +85,9 @@ class Track:
         return self._cost_s < _CHEAP_S and self.position >= 2 * self._last_mark_position
 
     def add(self, mark: Mark, cost_s: float) -> None:
-        """Keep a mark whose next batch has arrived."""
-        # One slow call may be due to a busy machine, so it takes two to put the next mark off.
+        """Keep a mark that took `cost_s`, and schedule the next. Call it once the batch after the mark has arrived."""
+        # A cost of 0.1 s puts the next mark off by 200 s. The smaller of the last two costs counts, because a single
+        # slow call may be due to a busy machine.
         self._due_at = time.monotonic() + min(cost_s, self._cost_s) / _TIME_SHARE
         self._cost_s = cost_s
         self._last_mark_position = mark.position
@@ -88,7 +95,9 @@ class Track:
         if self._marks:
             earlier_states = {part["state"] for part in self._marks[-1].parts}
             if all(part["state"] in earlier_states for part in mark.parts):
-                return  # the stream has served from a buffer, so the state fits the earlier position better
+                # The batches since the previous mark have not changed the state, as when they come from a buffer. So
+                # the state describes the earlier position rather than this one.
+                return
             self.state_changes = True
 
         self._marks.append(mark)
@@ -113,7 +122,7 @@ class Track:
         well_checked = [mark for mark in earlier if mark.position + self._checked_batches <= target]
         if well_checked:
             return well_checked[-1]
-        return earlier[0] if earlier else None
+        return earlier[0] if earlier else None  # the oldest leaves the most batches for the check
 
     def state_dict(self, target: int) -> dict[str, Any]:
         """Return what a resume needs to reach `target`. `digests` are those of the last batches before `position`."""

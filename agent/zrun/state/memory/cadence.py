@@ -1,11 +1,14 @@
 """Decides at which steps snapshots are taken. Pure: ranks that feed it the same measurements get the same schedule.
 
-A snapshot is copied into a *slot* of host memory, which a thread first allocates and then pins. It is *sealed* once its
-digests are written. On several nodes, the agents then *mirror* it to another node. An *overlapped* snapshot is copied
-while the next step runs.
-
-Snapshots are paid from an *account* of time, which earns 0.5 % of the training's. With steps of 1 s and snapshots of
+Snapshots are paid from an *account* of time, which earns 0.5 % of the training time. With steps of 1 s and snapshots of
 0.1 s, that allows one snapshot in 20 steps. The first few come sooner, and are paid from an opening balance.
+
+A snapshot may also have to wait for two things:
+
+- Its *slot*, the host memory that it is copied into. A thread first allocates a slot, and then pins it for fast copies.
+- On several nodes, the previous snapshot's *mirror*, which is a copy that the agents send to another node.
+
+The ranks exchange a snapshot's cost only when they try the next one, so the schedule always lags one snapshot behind.
 """
 
 import math
@@ -14,6 +17,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final
 
+# The account
 _BUDGET: Final = 0.005
 """The share of training time that snapshots may take."""
 _OPENING_S: Final = 0.5
@@ -24,6 +28,8 @@ _EARLY_PACE: Final = 0.1
 """The share of the time that snapshots may take while the opening balance lasts."""
 _EARLY_LOSS: Final = 0.25
 """While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
+
+# The first two snapshots
 _FIRST_WITHIN_S: Final = 100.0
 _FIRST_WITHIN_STEPS: Final = 3
 """After this time and these steps, the training waits for the first snapshot's memory."""
@@ -34,14 +40,16 @@ _SECOND_WAIT_S: Final = 60.0
 _COSTLY_BYTES: Final = 256 << 20
 _COSTLY_S: Final = _OPENING_S / 2
 """A first snapshot is costly if it exceeds both of these. A small one is slow only because it is the first."""
+
+# Waits and limits
 _RETRY_S: Final = 10.0
-"""The ranks ask at least this often whether what a snapshot waits for has ended."""
+"""A postponed snapshot is tried again after this time at the latest."""
 _PINNED_BYTES_PER_S: Final = 0.5e9
-"""A node's pace. Pinning holds a lock of the driver, which is free for most of the time at this rate."""
+"""How fast a node pins its slots. Pinning holds a lock of the GPU's driver, which this rate leaves mostly free."""
 _PINNING_PAYS_S: Final = 240.0
-"""A training with less time left has too few snapshots to come."""
+"""Pinning is not worth its cost in a training that has less time left than this."""
 _BUSY_SHARE: Final = 0.5
-"""The share of the time in which an overlapped snapshot may be under way."""
+"""Snapshots that are copied while the next step runs may be under way for this share of the time."""
 _REMEMBERED_COSTS: Final = 3
 _MAX_INTERVAL_STEPS: Final = 10_000
 _MIRROR_S: Final = 5.0
@@ -49,7 +57,7 @@ _MIRROR_S: Final = 5.0
 
 
 def time_to_earn(cost_s: float) -> float:
-    """Return the time until a new account has earned this much, or the first snapshot can be put off no longer."""
+    """Return the time that a new account needs to afford `cost_s`, but at most FIRST_DELAY_S."""
     return min(FIRST_DELAY_S, max(0.0, cost_s - _OPENING_S) / _BUDGET)
 
 
@@ -67,11 +75,11 @@ class SlotState(IntEnum):
 
 
 class Occasion(Enum):
-    """Why a snapshot is wanted. The value is the debt, in seconds, that `auto` accepts for it."""
+    """Why a snapshot is wanted. The value says by how many seconds the account may be overdrawn for it."""
 
     PERIODIC = 0.0
     FRAMEWORK_SAVE = 0.5
-    """A snapshot at this occasion spares a restart the framework's checkpoint, so periodic snapshots give way to it."""
+    """The framework saves this step. With a snapshot of it, a restart need not load the framework's checkpoint."""
     NEEDED = math.inf
     """A checkpoint would copy the state anyway, or the training is over."""
 
@@ -85,12 +93,13 @@ class Measurements:
     """The cost of the previous snapshot, without allocation. None if there was none, or it failed."""
     node_bytes: float = 0
     overlapped_s: float = 0.0
-    """If the previous snapshot overlapped with training, the time until it was sealed."""
+    """If the previous snapshot was copied while the next step ran, the time until it was complete."""
     torn: bool = False
-    """The previous snapshot was discarded, and later ones do not overlap."""
+    """Such an overlapped copy had to be discarded. Later snapshots block the training instead."""
     trained_s: float = 0.0
+    """The time since the first step began."""
     spent_s: float = 0.0
-    """The time since the first step began, and all that snapshots have taken of it, without allocation."""
+    """How much of that time all snapshots together have taken, without allocation."""
     steps_left: float = 0
     """0 if the training's length is unknown."""
     earlier_s: float = 0.0
@@ -103,14 +112,17 @@ class Measurements:
 class _Account:
     """The time that snapshots may still take: an opening balance and a share of the training, less what they have cost.
 
-    A *free* snapshot, such as the first, is not charged. Like any other, its cost is measured only at the next try.
+    A *free* snapshot, such as the first, is not charged. Its cost is the growth of `spent_s` from `begin_free_snapshot`
+    to `end_free_snapshot`. If the first took 2 s and three more took 0.1 s each, `spent_s` is 2.3, and 0.3 is charged.
     """
 
     def __init__(self) -> None:
         self.knows_first_cost = False
         self.awaits_free_cost = True
+        """A free snapshot has begun, and its cost is not known yet. A new account is waiting for that of the first."""
         self._spent_before_free_s = 0.0
         self._free_s = 0.0
+        """The total cost of the free snapshots."""
 
     def begin_free_snapshot(self, measured: Measurements) -> None:
         self.awaits_free_cost = True
@@ -129,22 +141,19 @@ class _Account:
 
 
 class MemoryCadence:
-    """Schedules one training's snapshots, at a fixed interval or automatically. Under `auto`:
+    """Schedules one training's snapshots.
 
-    1. The first snapshot is taken as soon as a thread has allocated its slot.
-    2. The second waits until its slot is pinned too. The first copy was cold and not pinned, and so says little about
-       later ones. If it was expensive, the second comes a minute later, and measures the cost again.
-    3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
-
-    A checkpoint cannot wait for the pinning. Its slow copy is then treated as a first one.
-
-    Each training has its own account. A script with many short ones would spend the opening balance again and again, so
-    later ones begin without periodic snapshots.
-
-    `every`: auto, a number of steps ("50") or of seconds ("30.0s"). `resumed`: the step the attempt starts after.
+    `every` is "auto", a number of steps ("50") or of seconds ("30.0s"). The attempt starts after the step `resumed`.
 
     The caller asks `due` after each step. If so, the ranks exchange their Measurements and ask `allows`. They then call
     `taken`, or `postponed` if something else prevents the snapshot. Each of these three may move `next_at`.
+
+    Under "auto":
+
+    1. The first snapshot is taken as soon as a thread has allocated its slot.
+    2. The second waits until its slot is pinned too. The first copy was cold and not pinned, and so says little about
+       later ones. If it was costly, the second comes a minute later, and measures the cost again.
+    3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
     """
 
     def __init__(self, every: str, resumed: int = 0, nodes: int = 1) -> None:
@@ -156,7 +165,7 @@ class MemoryCadence:
         self.next_at = max(1, resumed)
         """The step of the next periodic try."""
         self._earliest = self.next_at
-        """The first step at which a checkpoint may bring a snapshot forward."""
+        """The first step that has no snapshot yet."""
         self._retry_steps = 1
         """By how many steps the next postponement puts a snapshot off."""
         self._failures = 0
@@ -173,19 +182,21 @@ class MemoryCadence:
         self._has_taken_second = False
         """A snapshot after the first has been taken, so the measured cost predicts that of the next."""
         self._follows_costly_first = False
+        """The first snapshot was costly, and the second has not been taken yet."""
 
     def due(self, step: int, *, checkpoint: bool = False) -> bool:
         """Whether to try a snapshot of `step`.
 
-        With `checkpoint`, the step is also saved to disk. The save is written from its snapshot, and so needs no copy.
-        That snapshot does not wait for the previous one to be mirrored; see `checkpoint_lead_s`.
+        `checkpoint` says that the step is also saved to disk. That needs a copy of the state anyway, so under "auto"
+        it is made as a snapshot, even if none is due.
         """
         return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
 
     def checkpoint_lead_s(self, step: int) -> float:
-        """Return how much earlier than it is due a checkpoint should come, to be written from the snapshot of `step`.
+        """Return by how much a checkpoint may come early, so that it is written from the snapshot just taken of `step`.
 
-        A snapshot of its own could overwrite the only one that is mirrored, long before the checkpoint is on disk.
+        Say that snapshots are 60 s apart, and a checkpoint is due in 20 s. It would then take another snapshot, without
+        waiting for this one's mirror, and could overwrite the only one that has a mirror. So it should be written now.
         """
         if self._nodes == 1 or self._every != "auto" or step != self._taken_step:
             return 0.0
@@ -219,7 +230,7 @@ class MemoryCadence:
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
-        """Whether there was no snapshot yet, and the next step would end more than `limit_s` after the first."""
+        """Whether the first snapshot is overdue: after one more step, it would have been put off for over `limit_s`."""
         if self._account.knows_first_cost or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
             return False
         return measured.trained_s + measured.step_s - self._began_s > limit_s
@@ -231,6 +242,7 @@ class MemoryCadence:
         return measured.steps_left * measured.step_s > _PINNING_PAYS_S
 
     def _awaits_slot(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
+        """Whether to put the snapshot off until its slot is ready. A checkpoint cannot wait for the pinning."""
         if measured.slot is SlotState.ALLOCATING:
             return not self.is_first_late(step, measured, _FIRST_WITHIN_S)
         return measured.slot is SlotState.PINNING and occasion is not Occasion.NEEDED
@@ -240,6 +252,7 @@ class MemoryCadence:
         if occasion is not Occasion.PERIODIC:
             # Such an occasion may overdraw the account by its value.
             return self._account.time_until(-occasion.value, measured)
+        # Each training has its own account. A script with many short ones must not spend an opening balance on each.
         if measured.earlier_s >= _OPENING_S and measured.trained_s < _LATER_WAIT_S:
             return _LATER_WAIT_S - measured.trained_s
         if self._follows_costly_first:
@@ -261,7 +274,7 @@ class MemoryCadence:
             self._gap_s = measured.trained_s - self._taken_s
         self._taken_step = step
         self._taken_s = measured.trained_s
-        self._has_taken_second = self._account.knows_first_cost
+        self._has_taken_second = self._account.knows_first_cost  # if that cost is known, this one is not the first
         if self._has_taken_second and measured.slot is SlotState.PINNING:
             # A copy into a slot that is not pinned yet is unusually slow, so it is not charged.
             self._account.begin_free_snapshot(measured)
@@ -273,7 +286,8 @@ class MemoryCadence:
             # The next multiple of the interval.
             self.next_at = step + int(self._every) - step % int(self._every)
         if step == self._resumed:
-            return  # no step has been timed yet
+            return  # the rules below need the duration of a step, and none has run yet
+
         if self._every == "auto":
             self.next_at = step + self._learn_interval(step, measured)
         elif self._every.endswith("s"):
@@ -287,7 +301,7 @@ class MemoryCadence:
         if measured.torn:
             self._costs.clear()
             return 1  # to learn what a blocking copy costs
-        if measured.cost_s is None:
+        if measured.cost_s is None:  # the previous snapshot has failed, or there was none
             self._failures += 1
             return min(1 << (self._failures - 1), _MAX_INTERVAL_STEPS)  # retry at doubling intervals
         self._failures = 0
@@ -309,7 +323,7 @@ class MemoryCadence:
         cost_s = min(self._costs)  # the steady cost: cold caches and interruptions only ever add time
         budget_interval = cost_s / _BUDGET / step_s
         early_interval = max(steps_done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
-        # At most doubling, so that a slow early snapshot is soon measured again.
+        # The interval is at most the steps done so far, so that a slow early snapshot is soon measured again.
         steps = round(min(budget_interval, early_interval, steps_done, _MAX_INTERVAL_STEPS))
 
         # An overlapped snapshot's cost is measured by comparing the two steps after it, so both must pass first.

@@ -78,7 +78,10 @@ class _Postponed(list[Callable[[BaseException], None]]):
 
 
 def postpone(error: BaseException, task: Callable[[BaseException], None]) -> None:
-    """Have `task(error)` called if the error turns out to be fatal. The task must not refer to the error."""
+    """Have `task(error)` called if the error turns out to be fatal.
+
+    The task is stored on the error, so it must not hold the error itself: that would make a reference cycle.
+    """
     vars(error)[_POSTPONED_MARK] = _Postponed([*vars(error).get(_POSTPONED_MARK, ()), task])
 
 

@@ -50,17 +50,19 @@ class BackwardLoss:
         self._reports = Reports(LossSums(rank).deliver)
 
         self.scaling = LossScaling(self._is_plain_training)
+        """Maps a loss that was multiplied by a loss scale, as by GradScaler, back to the unscaled one."""
         self.passes = 0
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.latest: torch.Tensor | None = None
         """The unscaled scalar of the last backward pass, until its update is done."""
 
         self._in_backward = False
-        # An update's number is the value that `_steps.calls` has until its `optimizer.step()` returns.
+        # Updates are numbered by `_steps.calls`, the count of finished `optimizer.step()` calls. After six such calls,
+        # the next backward passes and the `optimizer.step()` that applies them all belong to update 6.
         self._summed_update: int | None = None
-        """The update whose scalars are queued without an end mark, if any."""
+        """The update whose sum is open: it has scalars in the queue, but no end mark yet."""
         self._entered_update: int | None = None
-        """The update whose `optimizer.step()` was last entered."""
+        """The update whose `optimizer.step()` has begun most recently."""
 
     # The hooks
 
@@ -92,9 +94,10 @@ class BackwardLoss:
             self._guarded(self._end_update, step)
 
     def poll(self, at_boundary: bool) -> None:
-        """Deliver what is ready at the end of a step or phase, and everything at the end of the script.
+        """Move the values on: from the queue to the recorder of metrics, and from the recorder to its file.
 
-        Between those, the watcher's thread calls it, and does the writing.
+        The training thread does the first, `at_boundary` of a step or phase. The watcher's thread does the second, so
+        that training does not wait for a write. Once the script has ended, nothing is held back.
         """
         if self._rank.over:  # the script has ended
             if at_boundary:
@@ -108,7 +111,7 @@ class BackwardLoss:
     # Collecting the scalars
 
     def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, of_engine: bool) -> Any:
-        if self._in_backward:  # activation checkpointing, or the pass within an engine's
+        if self._in_backward:  # a nested call, by activation checkpointing or by DeepSpeed's `backward`
             return original(*args, **kwargs)
 
         self._in_backward = True
@@ -128,17 +131,19 @@ class BackwardLoss:
         return result
 
     def _guarded(self, action: Callable[..., object], *args: Any) -> None:
+        """Run `action`, unless this is a fork of the rank. An error switches the feature off, with a warning."""
         if self._guard.disabled or self._rank.child:
             return
         try:
             action(*args)
         except Exception as error:
-            # The script's next device call raises a device error again.
+            # A device error is no fault of this feature. It is dropped, because the script's next call raises it again.
             is_of_device = isinstance(error, RuntimeError) and device_error_code(message_of(error)) is not None
             if not (is_of_device or self._guard.absorbs(error)):
                 raise
 
     def _is_plain_training(self) -> bool:
+        """Whether a plain loop is really training, and not evaluating, being traced or capturing a CUDA graph."""
         if self._training.source is not StepSource.OPTIMIZERS or not self._training.in_training_thread():
             return False
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
@@ -156,16 +161,20 @@ class BackwardLoss:
 
         if self._summed_update is not None:
             self._end_uncounted_update()
+
+        # A backward pass inside `optimizer.step()` comes from its closure. L-BFGS calls that many times in an update,
+        # and only the first loss counts. GradScaler does not support closures, so it rules this case out.
         update = self._steps.calls
         is_inside_update = self._entered_update == update
-        in_closure = is_inside_update and not self.scaling.is_in_use()  # a scaler allows no closure
-        if in_closure and self._summed_update is not None:  # L-BFGS computes the same loss again
+        in_closure = is_inside_update and not self.scaling.is_in_use()
+        if in_closure and self._summed_update is not None:
             return
 
         if not isinstance(roots, list | tuple):
             roots = (roots,)
         for root in roots:
             if is_loss(root):
+                # `scalars` maps names to values. It has the key BACKWARD_LOSS if the unscaled loss is known.
                 scalars = self.scaling.describe(root)
                 self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
                 # The step is given as 0, because only the end mark carries it.
@@ -173,7 +182,10 @@ class BackwardLoss:
                 self._summed_update = update
 
     def _end_uncounted_update(self) -> None:
-        """End the open sum if an update has followed it without counting as a step, as a GAN's second one does."""
+        """End the open sum if its update is over, but has not led to `end_step`.
+
+        A GAN updates two optimizers in each step, and only one of them counts the steps.
+        """
         if self._summed_update is not None and self._summed_update != self._steps.calls:
             self._end_update(self._training.step)
 
@@ -182,7 +194,7 @@ class BackwardLoss:
         self._entered_update = None
         self.scaling.results.clear()
         self.latest = None
-        self._reports.submit(step, {})
+        self._reports.submit(step, {})  # the end mark
 
     def _flush(self) -> None:
         if is_capturing():

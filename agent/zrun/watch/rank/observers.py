@@ -55,7 +55,8 @@ class DeviceProgress(Protocol):
 
     finished: int
 
-    def locates_errors(self, step: int) -> bool: ...
+    def locates_errors(self, step: int) -> bool:
+        """Return whether the host waits for the device in this step, and the device has finished all earlier ones."""
 
     def begin_step(self, step: int) -> None: ...
 

@@ -1,8 +1,11 @@
-"""Paces a standby's imports, so that it uses idle CPU time and takes about 1 % of a CPU that training needs.
+"""Slows down a standby's imports, so that they take only about 1 % of a CPU that the training needs.
 
-Priorities cannot do this: only root may raise one again, and the lowest has no guaranteed share. Instead, the kernel
-counts how long a process has waited for a CPU. While it shares one, it runs about as long as it waits, and that time
-is taken from others. Time on a CPU of its own adds no waiting. The idle time during a pause pays for the waiting.
+A low priority would not do, because the standby later becomes a rank, and only root may raise a priority again. So the
+standby pauses between small pieces of work, for longer the more CPU time it has taken from other processes.
+
+The kernel counts how long a process has run, and how long it has waited for a CPU. On a CPU of its own, it never waits,
+and takes nothing from others. On a shared one, it runs about as long as it waits. So the smaller of the two times
+estimates what it has taken.
 """
 
 import contextlib
@@ -27,13 +30,8 @@ _GAPS: Final = 0.25
 class Pace:
     """Decides when a standby runs. Pure: times are given, in monotonic seconds.
 
-    Each second that a run takes from others is paid for with 1 / share seconds of pause. A pause with idle time pays
-    more, by the ratio of idle to busy time, so that a mostly idle node hardly delays its standbys. Pauses end at whole
-    seconds of the wall clock. All standbys of a job then run together, and their delays to a collective do not add up.
-
-    Say that a standby has run for 50 ms and waited 20 ms for its CPU. It has taken 20 ms from others, so at a share of
-    1 % it owes 2 s, and `_paid_until` moves on by that much. A second of sleep on busy CPUs pays 1 s of such a debt. On
-    CPUs that are half idle, it pays (0.5 - 0.25) / 0.5 / 0.01 = 50 s more.
+    Say that a standby has run for 50 ms and waited 20 ms for its CPU. It has taken 20 ms from others. That is 1 % of
+    2 s, so it owes a pause of 2 s, and `_paid_until` moves on by that much.
     """
 
     def __init__(self, standbys: int, cpus: int, now: float) -> None:
@@ -52,11 +50,19 @@ class Pace:
         return paid_until > now
 
     def sleep_s(self, now: float, unix: float) -> float:
-        """How long to sleep before asking again, or 0 if the pause is over."""
+        """Return how long to sleep before asking again, or 0 if the pause is over.
+
+        A sleep ends at a whole second of the wall clock, `unix`. All standbys of a job then run at the same time, so
+        that their delays to a collective do not add up.
+        """
         return 0.0 if now >= self._paid_until else _PERIOD_S - unix % _PERIOD_S
 
     def slept(self, seconds: float, idle_s: float) -> None:
-        """Shorten the pause for the idle time during a sleep. `idle_s` is summed over the standby's CPUs."""
+        """Shorten the pause if CPUs were idle during a sleep, so that a mostly idle node hardly delays its standbys.
+
+        `idle_s` is summed over the standby's CPUs. If they were half idle for 1 s, the usable fraction is 0.25 and the
+        busy one 0.5. That earns 0.25 / 0.5 = 0.5 s of CPU time, which at 1 % cancels 50 s of pause.
+        """
         idle_fraction = min(1.0, idle_s / self._needed_cpus / seconds)
         usable_fraction = max(0.0, idle_fraction - _GAPS)
         busy_fraction = max(_GAPS, 1 - idle_fraction)  # the floor keeps the ratio finite on an idle node
@@ -75,9 +81,11 @@ class Pacer:
         self._pace = Pace(int(env.get("LOCAL_WORLD_SIZE") or 1), len(self._cpus), time.monotonic())
         self._withheld_cpus = max(0.0, len(self._cpus) - cpu_quota())
         """The CPUs that may look idle, but that a quota keeps from the job."""
+        # The kernel's two counts at the end of the previous pause.
         self._charged_ran_s = 0.0
         self._charged_waited_s = 0.0
         self._is_hurried = False
+        """The shim has been heard from, so there are no more pauses."""
 
     def pause(self) -> None:
         """Call between small pieces of work."""

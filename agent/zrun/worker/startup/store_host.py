@@ -25,6 +25,7 @@ from zrun.core.ids import STORE_PROCESS_NAME
 
 def start(listener: int) -> None:
     """Serve the store on a bound socket, which avoids a race for the port, and close the socket here."""
+    # This is a double fork: the child forks the host and exits at once, so the shim adopts the host.
     if child := os.fork():
         os.close(listener)
         os.waitpid(child, 0)

@@ -149,7 +149,7 @@ def _format_history(status: JobVerdict, fatal: IncidentSummary | None) -> list[s
 
 def _signature(fault: IncidentSummary) -> tuple[object, ...]:
     """Return a key that is equal for faults that look the same to a reader. Numbers in the message are ignored."""
-    if fault["paths"]:  # the symptom varies
+    if fault["paths"]:  # the ranks took different paths through the script, which may end in various errors
         return tuple(sorted({path["where"] or "" for path in fault["paths"]}))
     message = fault["message"] if fault["exception"] else _describe(fault)
     return fault["class"], fault["exception"], fault["where"], re.sub(r"\d+", "", message or "")
@@ -186,6 +186,7 @@ def _format_warnings(status: JobVerdict) -> list[str]:
         names = f"{', '.join(os.path.relpath(path, folder) for path in appended_files)} (in {folder})"
         lines.append(_row("repeated", f"several attempts appended to these files, so rows may be duplicated: {names}"))
 
+    # `quarantined` lists the samples and batches that the job leaves out. `skipped_data` describes some of them.
     if replaced := samples_among(status["quarantined"]):
         lines.append(_row("replaced", f"could not be read: {', '.join(sample.label for sample in replaced)}"))
     for description in status["skipped_data"].values():
@@ -214,7 +215,7 @@ def _format_risks(status: JobVerdict) -> list[str]:
     lines = [_row("training", f"may be wrong: {risk['what']}") for risk in training_faults[:_MAX_TRAINING_FAULTS]]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(_row("lost", describe_lost_work(status["attempts"], lost)))
-        risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]
+        risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]  # the row above has said that
     if risks:
         lines.append(_row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
     return lines
@@ -232,6 +233,7 @@ def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[Attemp
 
     earlier = [attempt for attempt in attempts if attempt["attempt"] < lost[-1]["attempt"]]
     reached = max((attempt["completed_step"] or 0 for attempt in earlier), default=0)
+    # With `end_unseen`, zrun's processes were lost with the attempt, which may have got further than is known.
     bound = "at least " if any(attempt["end_unseen"] for attempt in earlier) else ""
     return f"{text}; the job had reached {bound}step {reached}" if reached else text
 
@@ -240,7 +242,7 @@ def _format_findings(status: JobVerdict) -> list[str]:
     """Repeat the latest findings. Those that still held at the end take precedence."""
     findings = sorted(status["findings"], key=lambda finding: finding["current"])
     fatal = _find_fatal_incident(status)
-    # The title names the growth as the cause, so the finding that forecast it is left out.
+    # If a leak has failed the job, the title says so. The finding that forecast it is then left out.
     if fatal is not None and (growth := fatal["growth"]):
         findings = [finding for finding in findings if finding["code"] != f"{growth['resource']}-grows"]
     return [_row(finding["topic"], finding_text(finding)) for finding in findings[-_MAX_FINDINGS:]]
@@ -303,6 +305,7 @@ def format_way_back(status: JobVerdict, loss: BadLossStatus) -> str:
         stop = "" if status["state"] in FINAL else "stop the job and "
         text = f"; to go back, {stop}run `zrun resume {status['job']} --step {loss['checkpoint']}`"
     if (save := loss["script_save"]) and save["step"] > (loss["checkpoint"] or 0):
+        # A step's loss is computed with the weights that the step before has left.
         doubt = ", and may already hold the bad weights" if save["step"] == loss["step"] - 1 else ""
         text += f"; the script's save of step {save['step']} is in {save['path']}{doubt}"
     return text
@@ -344,7 +347,7 @@ def _format_step(incident: IncidentSummary, description: str) -> list[str]:
 
 
 def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list[str]:
-    """Format what the verdict's first line leaves out. `zrun incidents` has the ids and counters."""
+    """Format what the verdict's first line leaves out. `origin` is the incident in which the same error first came."""
     if incident["paths"]:
         return _rows("where", incident["details"])
 
@@ -370,7 +373,7 @@ def _format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list
 
 
 def format_cause(incident: IncidentSummary) -> list[str]:
-    """Format an incident's root cause in full."""
+    """Format an incident's root cause in full, for `zrun incidents`."""
     if incident["paths"] and incident["description"]:
         return [
             _row("because", incident["description"]),
@@ -413,7 +416,7 @@ def headline(incident: IncidentSummary) -> str:
     if incident["paths"]:
         return one_line(incident["headline"])  # no rank has crashed, and none is known to be the wrong one
     if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
-        return one_line(incident["description"])  # the names of these classes are no nouns for a fault
+        return one_line(incident["description"])  # "disk of rank 1" would make no sense
     if incident["class"] == FaultClass.NODE and not incident["node"] and incident["headline"]:
         return one_line(incident["headline"])
 
@@ -473,16 +476,16 @@ def format_steps(attempt: AttemptSummary) -> str:
         return f"steps from {first}"
     resumed_step = attempt["resumed_from"]["step"] if attempt["resumed_from"] else 0
     if not last or last < (first or resumed_step + 1):
-        return ""
+        return ""  # it has completed no step of its own
     if first and all(any_batch_at(step) in attempt["quarantined"] for step in range(first, last + 1)):
-        return ""  # a framework counts the steps that it skips
+        return ""  # all its batches were skipped, which a framework still counts as steps
     if first == last:
         return f"step {last}"
     return f"steps {first}-{last}" if first else f"steps to {last}"
 
 
 def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None) -> str:
-    """Format where an attempt resumed and which checkpoints it had to skip, as a suffix for its line."""
+    """Format where an attempt resumed and which checkpoints it had to skip. `before` is the previous attempt."""
     text = ""
     if attempt["started_over"]:
         text = ", started over"
@@ -524,7 +527,7 @@ def format_attempt(attempt: AttemptSummary, before: AttemptSummary | None = None
 def _log(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -> str:
     """Return the path of the failed rank's log, or else of the last attempt's logs."""
     attempts = status["attempts"]
-    last = attempts[-1]["attempt"] or len(attempts) if attempts else 0
+    last = (attempts[-1]["attempt"] or len(attempts)) if attempts else 0
     if fatal is not None and fatal["rank"] is not None and not fatal["paths"]:
         return f"{run_dir}/logs/attempt-{fatal['attempt'] or last}/rank-{fatal['rank']}.jsonl"
     return f"{run_dir}/logs/attempt-{last}/" if last else run_dir

@@ -12,8 +12,7 @@ The field that is set says what the node should do:
     (none)     stay idle
 
 Beside these, `collect` names an incident whose evidence is wanted, `save` counts the requests for a save, and `common`
-proposes the step of a stop or save. The node reports what it is `doing`, and the newest attempt whose order it has
-`seen`. Its `boot` identifies one start of its agent, so a new agent is sent its order again.
+proposes the step of a stop or save.
 """
 
 from typing import Final, TypeAlias
@@ -99,7 +98,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
 
 
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
-    """Return the node's desired state, or None if it needs none. `because` is set when the state is sent."""
+    """Return the node's desired state, or None if it needs none."""
     order = _derive_work(job, node)
     is_ending = job.stage in {Stage.STOPPING, Stage.PERSISTING}
     # A departing node is asked to stay, because it may still have to write its snapshot (persist.py; since V7).
@@ -112,7 +111,9 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
 def _derive_work(job: Job, node: Member) -> JobOrder | None:
     """Return what the node should do: run the attempt, end it, write a snapshot, stay idle or leave the job."""
     current = job.current
-    if node.name in nodes_under_start_check(job):  # an order brings the agent the job's environment
+    # The nodes may be checked before the first attempt. For that, an agent needs the job's environment, which comes
+    # with any order. So it gets an order to stay idle.
+    if node.name in nodes_under_start_check(job):
         return JobOrder(attempt=job.attempt, why=job.reason)
     # The job has ended before its first attempt, but the nodes that were checked have an order to withdraw.
     if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
@@ -126,12 +127,13 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
         release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
         return release if involved else None
-    if is_writer(job, node):
+    if is_writer(job, node):  # it was chosen to write its snapshot to disk
         return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
 
     assignment = current.assignment_of(node.name)
     if assignment is None or job.stage not in ACTIVE_STAGES:
         return _idle_state(job, node)
+    # In SETTLING, a fault is still being examined, so the remaining ranks are not ended yet.
     if job.stage in TRAINING or job.stage is Stage.SETTLING:
         return _running_state(job, current, assignment, node)
     ending = _ending(job)
@@ -142,6 +144,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
 
 def disagrees(node: Member, order: JobOrder) -> bool:
     """Return whether the node is neither in the desired state nor moving toward it."""
+    # The node has reported what it is `doing`, and the newest attempt whose order it has `seen`.
     if order.run is not None:
         return node.seen < order.run.attempt
     if order.release:
@@ -216,8 +219,7 @@ def _running_state(job: Job, current: AttemptRecord, assignment: NodeAssignment,
 def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignment) -> LaunchPlan:
     """Return the launch plan of one node.
 
-    It is constant during the attempt, except for the store's port and for the lease of a single-node attempt, which
-    ends when the node acknowledges the attempt.
+    Only the store's port and the lease of a single node change during an attempt.
     """
     spec = job.spec
     if spec is None:
@@ -226,6 +228,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
     head = current.assignments[0]
     # The lease says whether a node that is cut off from the coordinator stops its ranks: always (STRICT), unless it
     # finds that all its peers are cut off too (SHARED), or never (NONE).
+    # A job's only node may be STRICT until it acknowledges the attempt, so that it can be replaced if it never does.
     if spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node]):
         lease = Lease.STRICT
     elif len(current.assignments) > 1:

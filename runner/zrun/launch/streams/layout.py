@@ -84,7 +84,11 @@ class Layout:
         )
 
     def channels(self, terminals: set[int], *, merged: bool) -> list[list[Channel]]:
-        """Choose each rank's channels, given which of our streams are terminals and whether both are one file."""
+        """Choose what each rank gets as [stdout, stderr]: a terminal if the stream passes through to one, or a pipe.
+
+        `terminals` has those of our own streams that are terminals. `merged` says that both are the same file. A rank's
+        stderr then shares the channel of its stdout if both pass through, which keeps their lines in order.
+        """
         chosen = []
         for rank in range(len(self.shown)):
             direct = {stream for stream in NAMES if self.passes_through(rank, stream)}

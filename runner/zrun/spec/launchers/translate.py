@@ -19,13 +19,19 @@ from zrun.spec.syntax.problem import Wrong, quoted
 _PYTHON: Final = re.compile(r"(?:python|pypy)[0-9.]*")
 _ASSIGNMENT: Final = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL | re.ASCII)
 _SHELLS: Final = ("bash", "sh", "zsh", "dash", "fish")
-_SHEBANG: Final = re.compile(r"#!(?:/bin/sh\n'''exec' \"?| *| *\S*/env +)((?:/[^\s\"]*/)?python[0-9.]*)[\s\"]")
-"""Captures the interpreter of a Python shebang. Installers write the `/bin/sh` form if its path is too long."""
+_SHEBANG: Final = re.compile(
+    r"#!(?:/bin/sh\n'''exec' \"?"  # the form that installers write if the interpreter's path is too long
+    r"| *"  # or `#!/usr/bin/python3`
+    r"| *\S*/env +)"  # or `#!/usr/bin/env python3`
+    r"((?:/[^\s\"]*/)?python[0-9.]*)[\s\"]"  # group 1 is the interpreter
+)
 _NESTED_LAUNCHER: Final = re.compile(
-    r"(?:^\s*|[;&|(/]\s*|\b(?:exec|time|nohup|then|do|run) +|=\S* +|=[\"']|-m +)"
+    r"(?:^\s*|[;&|(/]\s*"  # at the start of the line, or after an operator or a folder
+    r"|\b(?:exec|time|nohup|then|do|run) +"  # or after a word that a command follows
+    r"|=\S* +|=[\"']|-m +)"  # or after `X=1 `, `CMD="` or `-m `
     r"(torchrun|deepspeed|accelerate launch|torch\.distributed\.(?:run|launch))\s"
 )
-"""Finds a launcher in a line of shell script, where a command can begin: as after `&&`, `exec`, `X=1` or `-m`."""
+"""Finds a launcher in a line of shell script, at a place where a command can begin."""
 LAUNCHERS: Final = frozenset({"torchrun", "zrun", "deepspeed", "accelerate", "accelerate-launch"})
 _LAUNCHER_MODULES: Final = frozenset(
     {"torch.distributed.run", "torch.distributed.launch", "deepspeed.launcher.runner", "accelerate.commands.launch"}

@@ -29,8 +29,9 @@ def seek(node: Node, iterator: Any, view: View | None) -> bool:
         iterator.__setstate__(len(view.items[0]) - saved)
         return True
 
+    # These cannot be set, but can be advanced if only their next number differs. An iterator over range(0, 10, 2) has
+    # the content [0, 10, 2], and takes three steps to a saved [6, 10, 2]. A count has [next] or [next, stride].
     if view.shape in {"range", "count"} and view.content[1:] == saved[1:]:
-        # These cannot be set, but can be advanced: the content begins with the next number, and may end with a step.
         stride = saved[-1] if len(saved) > 1 else 1
         steps, rest = divmod(saved[0] - view.content[0], stride or 1)
         if steps > 0 and not rest:

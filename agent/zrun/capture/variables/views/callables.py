@@ -1,7 +1,8 @@
-"""Views functions and methods, which may keep state in a closure, in their defaults or in a cache.
+"""Describes the functions and methods among a script's variables, so that their state can be saved and restored.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+A callable may keep state in its closure, its defaults or a cache. Its description is a `View(kind, shape, content)`. A
+resume restores into a live value only if that has the saved kind and shape. The view's `keys`, `items` and `members`
+are the values that the callable holds, which are viewed in turn. A value of the kind FIXED cannot be made by a resume.
 """
 
 import functools
@@ -50,7 +51,7 @@ def _of_function(value: Any, own: OwnCode) -> View:
 
 
 def _is_exported(function: Any) -> bool:
-    """Return whether its module has it under its name. A script may also wrap a library's function itself."""
+    """Return whether its module has it under its name. That is false for a script's `lru_cache(library.function)`."""
     module = sys.modules.get(str(function.__module__))
     return getattr(module, "__dict__", {}).get(getattr(function, "__name__", None)) is function
 

@@ -1,19 +1,12 @@
-"""Decides whether a set-up that has failed is tried again with the job's output out of its sight. Pure.
+"""Decides whether to rename the job's output folder for the next attempt, after a script has failed in its set-up.
 
-Many scripts refuse to start if their output folder exists, as it does after a restart. zrun can rename the folder for
-the next set-up. To get that attempt, a rank reports a *refusal*: a fault whose restart is *free* of any budget.
+Many scripts refuse to start if their output folder exists, as it does after a restart. For example:
 
-Each attempt of a job whose set-up has once passed is in one stage. A set-up that ends before the training decides the
-stage of the next attempt:
+1. Attempt 1 creates `out/`, trains, and crashes.
+2. Attempt 2 fails in `os.makedirs("out")`. Each rank calls `after_failure`, and stores the result as its proposal.
+3. Attempt 3 combines the proposals with `at_start`, and runs its set-up while `out/` is renamed.
 
-    PLAIN      ASIDE if the failure points at the output or would end the job, or else SUSPECTED
-    SUSPECTED  ASIDE, because a second failure is hardly chance
-    ASIDE      ASIDE if the failure names a further folder, or else SPENT
-    SPENT      SPENT
-
-Only an attempt in ASIDE has its folders renamed. The attempts that lead into and out of it are free, and the one in
-SPENT shows the original error again, which then has its ordinary consequences. After any other end of an attempt, and
-after a new launch, the stage is PLAIN: the script may well resume from its folder next time.
+This applies only to a job whose set-up has once passed. The functions are pure.
 """
 
 from collections.abc import Sequence
@@ -25,12 +18,16 @@ from zrun.core.states import FaultClass
 
 
 class RetryStage(IntEnum):
-    """The values are stored for the next attempt. Where the ranks differ, the greatest counts."""
+    """How far an attempt is in this procedure. The values are stored. Where the ranks differ, the greatest counts."""
 
     PLAIN = 0
+    """Nothing is renamed. Any attempt that does not follow a failed set-up is here, and may resume from its folder."""
     SUSPECTED = 1
+    """The previous set-up has failed, but perhaps by chance. Nothing is renamed yet."""
     ASIDE = 2
+    """The folders are renamed during this attempt's set-up."""
     SPENT = 3
+    """Renaming did not help. This attempt shows the original error again, which then has its ordinary consequences."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,24 +52,27 @@ class SetUpFailure:
     has_loaded: bool = False
     """The script has read its checkpoint."""
     may_be_option: bool = False
-    """zrun has filled in the script's resume option, and has another value to try."""
+    """zrun has guessed a value for an option such as `--resume`, and has another to try. The guess may be at fault."""
     is_from_argument: bool = False
-    """The error depends on the checkpoint that zrun has passed."""
+    """The error depends on the checkpoint that zrun has passed to the script."""
     needed: frozenset[Path] = frozenset()
     """The checkpoints that only the script itself can find, so that it would start over without them."""
 
     @property
     def folders(self) -> frozenset[Path]:
+        """The folders to rename."""
         return self.named or self.likely
 
     @property
     def would_start_over(self) -> bool:
+        """Whether the rename would hide a checkpoint that the script needs."""
         return any(path.is_relative_to(folder) for path in self.needed for folder in self.folders)
 
 
 def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     """Return the state of the next attempt."""
     if state.stage is RetryStage.ASIDE:
+        # The set-up has failed in spite of the rename. Try again only if the error names yet another folder.
         further_folders = {
             folder for folder in failure.named if not any(_overlap(folder, other) for other in state.folders)
         }
@@ -90,13 +90,17 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     # The checkpoint that zrun has passed may be the cause, rather than the folder. So rename nothing yet.
     if (failure.may_be_option or failure.is_from_argument) and not failure.says_exists:
         return RetryState(RetryStage.SUSPECTED)
+    # Rename if there is evidence, if the job would otherwise end here, or if this is the second failure in a row.
     if points_at_output or failure.is_exit or state.stage is RetryStage.SUSPECTED:
         return RetryState(RetryStage.ASIDE, failure.folders)
     return RetryState(RetryStage.SUSPECTED)
 
 
 def is_free(state: RetryState, next_state: RetryState) -> bool:
-    """Return whether the attempt in `state` ends with a refusal, which zrun restarts at no cost."""
+    """Return whether the restart after the attempt in `state` uses no budget, because it begins or ends a rename.
+
+    The rank gets such a restart by reporting its failure as a fault of the class REFUSAL.
+    """
     return RetryStage.ASIDE in (state.stage, next_state.stage)
 
 

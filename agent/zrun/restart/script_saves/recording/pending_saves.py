@@ -1,7 +1,8 @@
 """Tells when a save of the script's own is complete, which the script itself never says.
 
-A *save* is all the files that are written between two steps. It is `finished` once a further step is complete. If the
-training thread has written it, in the `foreground`, it is then complete too. Another thread may still be writing.
+A *save* is all the files that are written between two steps. Say that the script saves after step 100. When step 101
+ends, the training has moved on, and `save.finished` becomes true. If the training thread itself wrote the files, the
+save is now complete. If a background thread writes them, it is complete only once the files themselves look whole.
 """
 
 from collections.abc import Callable
@@ -16,20 +17,27 @@ _MAX_AWAITED: Final = 4
 
 
 class Review(NamedTuple):
+    """What `PendingSaves.review` has looked at and found."""
+
     entries: tuple[Entry, ...]
     awaited: list[saves.Save]
     """The saves in these entries that are not complete yet."""
 
 
 class PendingSaves:
-    """Collects one rank's entries of the *ledger*, the job's log of saves. `review` rebuilds the saves from them."""
+    """Follows one rank's saves until they are complete.
+
+    The caller appends to `entries` what the rank writes to the job's log of saves. From time to time it calls `review`,
+    which rebuilds the saves from those entries, and passes the result to `prune`.
+    """
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         """The entries since the oldest save that is still awaited. Any thread may add one."""
         self.awaits_files = False
-        """A thread is still writing a finished save. No entry will mark its end, so keep reviewing."""
+        """A background thread is still writing. No entry will mark its end, so the caller must keep reviewing."""
         self._completed: set[SaveId] = set()
+        """The saves already found complete, so that a later review does not report them again."""
 
     def review(self, on_complete: Callable[[saves.Save, list[saves.Save]], None]) -> Review:
         """Call `on_complete` for each save of training state that has become complete, with all recent saves."""
@@ -56,14 +64,15 @@ class PendingSaves:
         needed_entries = [entry for entry in review.entries if entry.get("step", 0) >= oldest_needed_step]
         # Replace only the entries that were reviewed, because another thread may have added more.
         self.entries[: len(review.entries)] = needed_entries
-        self._completed = {save for save in self._completed if save.step >= oldest_needed_step}
+        self._completed = {save_id for save_id in self._completed if save_id.step >= oldest_needed_step}
 
 
 def _is_being_written(save: saves.Save) -> bool:
-    """Whether a thread is still at work on the save. That the training has continued says nothing about it."""
-    if save.foreground:
+    """Whether a background thread is still at work on the save."""
+    if save.foreground:  # the training thread wrote it
         return False
     files = [path for path, kind in save.files.items() if kind is file_types.Kind.STATE]
+    # Unlike `files`, `state_files` leaves out temporary names such as `model.pt.tmp`. So the rename is still to come.
     if files and not save.state_files:
         return True
     return any(file_types.is_temporary(path) or not file_types.is_complete(path) for path in files)

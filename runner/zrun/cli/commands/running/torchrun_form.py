@@ -85,7 +85,7 @@ class Request:
 
 
 def parse(words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
-    """Return the options in front of the program, and the program. Raises Wrong."""
+    """Return the options in front of the program, and the program. Raises Wrong, the error for invalid input."""
     return torchrun.parse_with_installed(PARSER, words, lambda text: console.say(f"zrun: {text}"))
 
 
@@ -217,7 +217,8 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
     if request.meeting is None or node is None:
         inherited.print_warnings(spec_to_dict(spec))
         code = launch_embedded(spec, command, options)
-        # An earlier run was resumed on a guess, and its state did not fit. This time a new run starts.
+        # The same command resumes its earlier run. A rank refuses that if the script turns out to begin another
+        # training. Launching once more then starts a new run.
         if code and command.was_refused():
             return launch_embedded(spec, command, options)
         return code
