@@ -5,7 +5,7 @@ from tests.decisions.playbook import After, asks, ended, fails, goes_on, heard, 
 from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 
 from zrun.agent.decisions.state import AttemptRecord
-from zrun.cli.output.verdict import format_origin
+from zrun.cli.output.attempt_text import format_origin
 from zrun.decisions.events import AttemptStarted, RiskReported
 from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import Checkpoint

@@ -101,21 +101,21 @@ class Sources:
         return not any(part.startswith(".") or part in ("site-packages", "__pycache__") for part in parts)
 
     def written(self, name: str) -> None:
-        """Mark a file that the script writes as a result, whose changes are no edits.
-
-        Running code is never a result.
-        """
+        """Give a result mark to a file that the script writes."""
         file = _absolute(name)
+        # A change to a module that is in use counts as an edit, even if the script has made it.
         if file.endswith(".py") and any(_absolute(file_of(module) or "") == file for module in list(sys.modules)):
             return
         if file in self._marked:
             return
 
         with suppress(OSError):
-            # A recorded file always needs its mark. Another may be recorded later, or by another rank.
+            # A file in this record always gets its mark. Any other needs one only in case it is recorded as settings
+            # later, or by another rank, so the number of such marks is limited.
             if file not in self._digests:
                 if not self._may_be_settings(file):
                     return
+                # Each rank may create many files of its own, such as shards. So only rank 0 marks those that are new.
                 may_be_marked = self._marks_new_files or Path(file).exists()
                 if not may_be_marked or not self._written.admit(file):
                     return
@@ -123,15 +123,17 @@ class Sources:
             self._storage.post(partial(_write, self._run.result_mark(file), file))
 
     def writes_to(self, folder: Path) -> None:
-        """Note the training's output folder in the record, with OUTPUT for a digest. It replaces any earlier folder."""
-        if self._digests.get(str(folder)) != sources.OUTPUT:
-            with self._lock:
-                self._digests = {
-                    file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT
-                }
-                if folder.is_dir():
-                    self._digests[str(folder)] = sources.OUTPUT
-                self.add(())  # only to write the record
+        """Note the training's output folder for later launches, in place of any earlier one.
+
+        Its entry in the record has a fixed word instead of a digest, as in {"/work/out": "output"}.
+        """
+        if self._digests.get(str(folder)) == sources.OUTPUT:
+            return
+        with self._lock:
+            self._digests = {file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT}
+            if folder.is_dir():
+                self._digests[str(folder)] = sources.OUTPUT
+            self.add(())  # only to write the record
 
     def add(self, files: Iterable[str]) -> None:
         """Add the digests of those files that are new to the record, and write it."""

@@ -44,21 +44,32 @@ def read_logs(
     follower = Follower(target.folder, wanted, attempts, newer=only_attempt is None) if follow else None
 
     if first_error:
-        faults = _faults(target, attempts)
-        failed_ranks = {(attempt, incident["rank"]) for attempt, incident in faults if incident["rank"] is not None}
-        lines: Iterable[Line] = merge.first_error(target.folder, attempts, failed_ranks, wanted)
-        failed_attempt, fault = faults[0] if faults else (0, None)
-        if not lines and fault and fault["headline"]:
-            cause = "".join(filter(str.isprintable, fault["headline"]))
-            stdio.say(f"zrun: no matching error was logged; attempt {failed_attempt} ended because of {cause}")
-        elif not lines and not follow:
-            _report_no_error(target.folder, attempts)
+        yield from _first_error(target, target.folder, attempts, wanted, follow=follow)
     else:
-        lines = merge.last_lines(target.folder, attempts, wanted, tail or None, follower)
-
-    yield from lines
+        # These lines end where the follower begins, so that none is shown twice.
+        yield from merge.last_lines(target.folder, attempts, wanted, tail or None, follower)
     if follower is not None:
         yield from _follow(target, follower.new, _POLL_S, only_attempt)
+
+
+def _first_error(
+    target: Target, folder: RunFolder, attempts: list[int], wanted: Filter, *, follow: bool
+) -> Iterable[Line]:
+    """Return the lines of the first error in these attempts. If none was logged, tell the user what is known."""
+    faults = _faults(target, attempts)
+    failed_ranks = {(attempt, incident["rank"]) for attempt, incident in faults if incident["rank"] is not None}
+    if lines := merge.first_error(folder, attempts, failed_ranks, wanted):
+        return lines
+
+    if faults:
+        failed_attempt, fault = faults[0]
+        if fault["headline"]:
+            cause = "".join(filter(str.isprintable, fault["headline"]))
+            stdio.say(f"zrun: no matching error was logged; attempt {failed_attempt} ended because of {cause}")
+            return []
+    if not follow:
+        _report_no_error(folder, attempts)
+    return []
 
 
 def _choose_attempts(folder: RunFolder, attempt: str | None) -> list[int]:
@@ -168,7 +179,7 @@ def _from_coordinator(
         if not follow or cursor is None:
             return
 
-        def new() -> list[Line]:
+        def read_new() -> list[Line]:
             nonlocal cursor
             try:
                 page = client.read(target.job, "logs", **filters, after=cursor)
@@ -178,7 +189,7 @@ def _from_coordinator(
             lines: list[Line] = page["lines"]
             return [line for line in lines if only_attempt is None or line.get("attempt", only_attempt) == only_attempt]
 
-        yield from _follow(target, new, _REMOTE_POLL_S, only_attempt)
+        yield from _follow(target, read_new, _REMOTE_POLL_S, only_attempt)
 
 
 def _with_earlier_attempts(

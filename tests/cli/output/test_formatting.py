@@ -11,7 +11,7 @@ import pytest
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.main import main
-from zrun.cli.output import console, verdict
+from zrun.cli.output import attempt_text, console, incident_text, verdict
 from zrun.cli.output.progress import Progress, format_progress
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import decode, decode_status
@@ -86,7 +86,7 @@ def test_an_attempt_names_the_checkpoints_that_it_skipped():
     skipped = [{"path": f"s3://runs/a/step-0000{step}", "reason": "digest mismatch"} for step in (96, 90)]
     attempt = {"attempt": 2, "outcome": "stopped", "resumed_from": {"step": 0, "tier": "disk"}, "skipped": skipped}
     expected = "from step 0 (disk), skipped unusable step-000096 and 1 more"
-    assert verdict.format_attempt(decode(AttemptSummary, attempt)).endswith(expected)
+    assert attempt_text.format_attempt(decode(AttemptSummary, attempt)).endswith(expected)
     assert expected in "\n".join(
         verdict.format_verdict(decode_status({"state": "STOPPED", "attempts": [attempt]}), "runs/a")
     )
@@ -94,10 +94,10 @@ def test_an_attempt_names_the_checkpoints_that_it_skipped():
 
 def test_an_attempt_whose_start_was_missed_is_shown_by_its_last_step() -> None:
     unseen = {"attempt": 1, "outcome": "fault", "first_step": None, "last_step": 200}
-    assert verdict.format_attempt(decode(AttemptSummary, unseen)) == "attempt 1: fault, steps to 200"
+    assert attempt_text.format_attempt(decode(AttemptSummary, unseen)) == "attempt 1: fault, steps to 200"
     only_resumed = unseen | {"resumed_from": {"step": 200, "tier": "memory"}}
-    assert "fault, no step, from step 200" in verdict.format_attempt(decode(AttemptSummary, only_resumed))
-    assert verdict.format_steps(decode(AttemptSummary, {"first_step": 0, "last_step": None})) == ""
+    assert "fault, no step, from step 200" in attempt_text.format_attempt(decode(AttemptSummary, only_resumed))
+    assert attempt_text.format_steps(decode(AttemptSummary, {"first_step": 0, "last_step": None})) == ""
 
 
 INCIDENT: dict[str, Any] = {
@@ -266,7 +266,7 @@ def test_a_withdrawn_suspicion_is_not_counted_as_a_survived_hang() -> None:
     ],
 )
 def test_an_incident_has_a_headline_of_one_line(incident: dict[str, Any], text: str | None) -> None:
-    output = verdict.headline(decode(IncidentSummary, incident))
+    output = incident_text.headline(decode(IncidentSummary, incident))
     assert output == text or (text is None and output.startswith("crash of rank 1: E: a bccc"))
     assert "\n" not in output
     assert len(output) < 400
@@ -315,7 +315,7 @@ def test_a_failure_without_a_rank_shows_its_own_message_and_its_node_once() -> N
     output = "node a: torchrun ended while its ranks lived (SIGKILL)"
     incident = {"class": "crash", "rank": None, "node": "a", "signal": "SIGKILL", "headline": output}
     assert (
-        verdict.headline(decode(IncidentSummary, incident))
+        incident_text.headline(decode(IncidentSummary, incident))
         == "crash on node a: torchrun ended while its ranks lived (SIGKILL)"
     )
 

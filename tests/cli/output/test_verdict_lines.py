@@ -2,7 +2,8 @@
 
 import pytest
 
-from zrun.cli.output.verdict import format_cause, format_verdict
+from zrun.cli.output.incident_text import format_cause
+from zrun.cli.output.verdict import format_verdict
 from zrun.client.disk_use import is_deleted
 from zrun.decisions.root_cause.formatting import truncate_line
 from zrun.decisions.views.account import describe_skipped

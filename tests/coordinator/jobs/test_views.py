@@ -6,7 +6,7 @@ from tests.decisions.playbook import raised, running, suspects
 from tests.support.coordinator.world import block, world  # noqa: F401 - a fixture
 from tests.support.decisions.hangs import stall
 
-from zrun.cli.output.verdict import format_attempt
+from zrun.cli.output.attempt_text import format_attempt
 from zrun.coordinator.jobs.views import JobViews
 from zrun.wire.report import Doing
 

@@ -4,7 +4,9 @@ import pytest
 from msgspec.structs import replace
 from tests.decisions.playbook import JOB, After, Playbook, gives, heard, silent, spec_of, started, submitted, verified
 
-from zrun.cli.output.verdict import describe_lost_work, format_steps, headline
+from zrun.cli.output.attempt_text import format_steps
+from zrun.cli.output.incident_text import headline
+from zrun.cli.output.verdict import describe_lost_work
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.actions import SendDesiredState, StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted, Submitted

@@ -19,7 +19,8 @@ from tests.decisions.playbook import (
 )
 from tests.support.decisions.hardware import XID, with_spares
 
-from zrun.cli.output.verdict import format_attempt, format_verdict
+from zrun.cli.output.attempt_text import format_attempt
+from zrun.cli.output.verdict import format_verdict
 from zrun.decisions.events import AttemptStarted, RiskReported, ScriptSaved
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.views.decoding import decode_status

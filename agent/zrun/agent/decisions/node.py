@@ -89,28 +89,38 @@ class NodeMachine:
         return min(due) if due else None
 
     def _drive(self) -> None:
-        """Do what is due, in this order: judge the attempt, end it if that is wanted, and begin the next one.
-
-        Each call does nothing unless its turn has come. After a crash of one rank, successive events lead to this:
-
-        1. `drive_phase` moves to FAILED, and `drive_snapshot` asks the other ranks to finish a snapshot in progress.
-        2. The coordinator's order names an incident, and `_drive_collect` asks for the ranks' stacks.
-        3. The coordinator orders a kill, which `wanted_ending` returns. `drive_abort` has the ranks abort their
-           communicators, and `drive_hurry` lets the standbys import at full speed.
-        4. Once `_delays_ending` is false, `drive_ending` moves to STOPPING, sets `record.killing` and asks for KillAll.
-        5. The shim's CleanupFinished leads to IDLE, and `_drive_begin` starts the next attempt when that is ordered.
-        """
+        """Do what is due. Every `drive_` function looks at the state, and does nothing unless its turn has come."""
         state = self.state
         self._drive_collect()
-        start.drive_lost(state)
-        finish.drive_groups(state)
-        finish.drive_phase(state)
-        finish.drive_end_of_ranks(state)
+        self._drive_outcome()
+        self._drive_ending()
 
+        stop.drive_save(state)  # carries out a requested save
+        exit_summary.drive_last_lines(state)  # says how each rank has exited
+        background.drive_standbys(state)
+        self._drive_begin()
+        if state.doing == Doing.IDLE:
+            snapshots.drive_persist(state)  # writes the snapshot to disk, on request or if it is at risk
+
+    def _drive_outcome(self) -> None:
+        """Move the attempt to RUNNING, FAILED or FINISHED, by what its processes have done."""
+        state = self.state
+        start.drive_lost(state)  # fails a launch that cannot reach the rendezvous store
+        finish.drive_groups(state)  # judges ranks that the script has started itself, as with mp.spawn
+        finish.drive_phase(state)  # RUNNING once all ranks have started, or FAILED if one has failed
+        finish.drive_end_of_ranks(state)  # FINISHED once all have exited, and their leftovers are killed
+
+    def _drive_ending(self) -> None:
+        """End the ranks if that is wanted, once they have done what they are still needed for.
+
+        After a crash, the coordinator orders a kill. The other ranks may first give their stacks, finish a snapshot and
+        abort their communicators. The shim is then told to kill them, and its CleanupFinished leads to IDLE.
+        """
+        state = self.state
         ending = stop.wanted_ending(state)
         fault_snapshot.drive_snapshot(state, ending)
         abort.drive_abort(state, ending)
-        background.drive_hurry(state, ending)
+        background.drive_hurry(state, ending)  # after a fault, the standbys may import at full speed
 
         if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
             state.collect_shortened = True
@@ -118,13 +128,6 @@ class NodeMachine:
         # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
         if ending is not None and (state.leave or state.record.cut_off or not self._delays_ending(ending)):
             stop.drive_ending(state, ending)
-
-        stop.drive_save(state)
-        exit_summary.drive_last_lines(state)
-        background.drive_standbys(state)
-        self._drive_begin()
-        if state.doing == Doing.IDLE:
-            snapshots.drive_persist(state)
 
     def _delays_ending(self, ending: Ending) -> bool:
         """Whether the ranks must live on for diagnostics, a snapshot, the abort of communicators or their cleanup."""
@@ -242,8 +245,9 @@ class NodeMachine:
     def _launch_refused(self, failure: Failure) -> None:
         state = self.state
         record = self.state.record
-        # The refusal answers a request for either the shim or torchrun, so neither is pending now.
-        state.shim_requested = record.torchrun = False
+        # Either the shim or torchrun could not be started. Clear both flags that say that one was requested.
+        state.shim_requested = False
+        record.torchrun = False
         if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
             state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
         else:

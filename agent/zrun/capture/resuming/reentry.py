@@ -123,8 +123,8 @@ class Reentry:
         if self.is_over or not was_entered:
             return False
         if level < self._level:
-            place = self._nest.levels[self._level].place
-            raise RefusalError(f"the start of the epoch runs again, and does not lead to the loop at {place}")
+            # An outer loop has gone through its saved pass without reaching the inner loop.
+            raise RefusalError(f"the start of the epoch runs again, and does not lead to the loop at {self._place}")
         return True
 
     # The hooks
@@ -278,20 +278,26 @@ class Reentry:
         return scopes
 
     def _restore_variables(self, frame: FrameType) -> None:
-        """Put the saved variables back, if the state has been loaded. The first time, report overridden settings."""
+        """Put the saved variables back, if the state has been loaded."""
         loaded = self._loaded
         if loaded is None:
             return
         restorer = loaded.restore_variables(self._scopes(frame))
-        if self._has_checked_settings:
-            return
+        if not self._has_checked_settings:
+            self._has_checked_settings = True
+            self._check_settings(frame, loaded, restorer)
 
-        self._has_checked_settings = True
+    def _check_settings(self, frame: FrameType, loaded: LoadedState, restorer: GraphRestorer) -> None:
+        """Warn of settings to which this attempt's set-up gave a new value, and which the restore has overwritten.
+
+        Raises RefusalError if the outermost header has used such a value already, as in `range(epochs)`.
+        """
         settings = overridden_settings.settings_among(
             restorer.overrides.entries, self._nest.scopes(frame, only_live=False)
         )
         overridden_settings.check_outermost_loop(self._nest, settings)
-        # If the set-up loads a checkpoint, any value that training changes may have come from there.
+        # If the set-up loads a checkpoint, any value that training changes may have come from there. So the header
+        # must not use those either.
         if loaded.facts.read_checkpoint or self._script_loaded_checkpoint:
             overridden_settings.check_outermost_loop(self._nest, list(loaded.changed))
         overridden_settings.warn(self._host.rank, settings, loaded.edited_files)

@@ -88,7 +88,12 @@ class StepLoopSkipper(Skipper):
     """
 
     def __init__(
-        self, level: Level, layers: list[Any], loaded: LoadedState, followed: Passes, begun_in_set_up: list[LoopPass]
+        self,
+        level: Level,
+        layers: list[Any],
+        loaded: LoadedState,
+        loader_passes: Passes,
+        begun_in_set_up: list[LoopPass],
     ) -> None:
         super().__init__(level, layers, loaded.facts.marks[-1])
         self.feeders: Feeders | None = None
@@ -97,7 +102,7 @@ class StepLoopSkipper(Skipper):
         self.has_other_item = False
         """The saved pass was found, but the data come in another order."""
         self._loaded = loaded
-        self._passes = followed
+        self._loader_passes = loader_passes
         self._begun_in_set_up = begun_in_set_up
         self._spans_epochs = False
         """The header reads from a DataLoader's iterator that was made before the loops, and so outlasts an epoch."""
@@ -109,15 +114,23 @@ class StepLoopSkipper(Skipper):
         self.feeders = trace_feeders(frame)
 
     def before_read(self, iterator: Any, loop_pass: LoopPass) -> None:
-        """Have each DataLoader from which the header reads continue a saved one, in the same order."""
-        if loop_pass in self.feeding or len(self.feeding) >= len(self._loaded.facts.feeding):
+        """Restore a DataLoader's iterator, if the header is about to read from it for the first time.
+
+        The first iterator that the header reads continues the first one that was saved, and so on.
+        """
+        saved_indexes = self._loaded.facts.feeding
+        if loop_pass in self.feeding or len(self.feeding) >= len(saved_indexes):
             return
         self._spans_epochs |= loop_pass in self._begun_in_set_up
-        number = self._loaded.facts.feeding[len(self.feeding)]
+
+        index = saved_indexes[len(self.feeding)]
         try:
-            self._passes.restore(number, self._loaded.pass_state(number), iterator, loop_pass.loader, serves=True)
-        except RefusalError as refusal:  # the script's generators must not see it
+            self._loader_passes.restore(index, self._loaded.pass_state(index), iterator, loop_pass.loader, serves=True)
+        except RefusalError as refusal:
+            # End the attempt here. An exception would go through the script's generators, which might catch it.
             self._loaded.refuse(refusal)
+
+        # The restore has given the iterator a new LoopPass.
         restored = passes.pass_of(iterator)
         assert restored is not None
         self.feeding.append(restored)
@@ -129,15 +142,16 @@ class StepLoopSkipper(Skipper):
         integers, digest = mark_of(self.level, frame)
         counters_agree = self.feeders.counters() == saved.counters
         has_all_loaders = len(self.feeding) >= len(saved.feeding)
-        is_in_place = all(loop_pass.is_in_place for loop_pass in self.feeding)
+        served_all_stand_ins = all(loop_pass.is_in_place for loop_pass in self.feeding)
 
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
         elif saved.feeding:  # such as `prefetch(loader)`
-            # An iterator that spans epochs has more batches to serve than this epoch takes, so only counters can tell.
-            has_counters = any(numbers for _, numbers in saved.counters)
+            # The saved pass normally comes with the last stand-in. But an iterator that spans epochs also has stand-ins
+            # for the earlier epochs, which this loop will not use up. Then only the generators' counters can tell.
+            has_counters = any(variables for _offset, variables in saved.counters)
             is_told_by_counters = self._spans_epochs and has_counters and counters_agree
-            is_saved = has_all_loaders and (is_in_place or is_told_by_counters)
+            is_saved = has_all_loaders and (served_all_stand_ins or is_told_by_counters)
         else:  # such as a list of batches, or a generator
             is_saved = digest == self._saved_digest and counters_agree
             if is_saved and not self._is_told_by_feeders(self.feeders):
@@ -147,8 +161,9 @@ class StepLoopSkipper(Skipper):
 
         if not has_all_loaders or not counters_agree:
             raise self._other_items()
-        # Unless the loaders are in place, the item is a stand-in. The loop's variables get the saved one in any case.
-        self.has_other_item = is_in_place and digest != self._saved_digest
+        # Only the last stand-ins are the true batches, so the item can be compared only once all were served. In any
+        # case, the caller will replace it by the saved item.
+        self.has_other_item = served_all_stand_ins and digest != self._saved_digest
         return True
 
     def _is_told_by_feeders(self, feeders: Feeders) -> bool:

@@ -217,28 +217,38 @@ def _save_shielded(
             path = str(adapter.save(step, force=True) or "")
             adapter.wait()
 
-    problem = problem_of(write) or (NOT_SAVED if is_rank_zero and not path else "")
+    problem = problem_of(write)
+    if not problem and is_rank_zero and not path:
+        problem = NOT_SAVED
     if on_any_rank(bool(problem)):
         undo_problem = problem_of(shield.undo)
         return ExtraSaveOutcome(problem=problem or undo_problem)
 
     problem = problem_of(shield.release)
-    # A recorded save is deleted later, so record only a path with the step in its name. Any other may be the program's
-    # only checkpoint, or the folder with all of them.
-    is_of_step = step in map(int, re.findall(r"\d+", Path(path).name))
-    if is_of_step and (is_rank_zero or _is_of_rank(path, step)):
+    if _is_recorded_by_this_rank(path, step):
         with contextlib.suppress(OSError):  # it is not a file that this rank can see
+            # A folder that also holds older files is not zrun's to delete.
             if is_remote(path) or shield.is_new(Path(path)):
                 extras.record(path, step, requested=requested)
             supersede(adapter, path, step)
     return ExtraSaveOutcome(path, problem)
 
 
-def _is_of_rank(path: str, step: int) -> bool:
-    """Whether the name has the rank's number too, as if each rank had its own file."""
+def _is_recorded_by_this_rank(path: str, step: int) -> bool:
+    """Whether this rank should record the path as an extra save, which means that zrun may delete it later.
+
+    For step 40:
+
+        ckpt-40            rank 0 records it
+        ckpt-40-rank3.pt   rank 3 records it, because each rank seems to have its own file
+        last.pt, ckpts     no rank does: it may be the program's only checkpoint, or the folder with all of them
+    """
     numbers = [int(digits) for digits in re.findall(r"\d+", Path(path).name)]
+    if step not in numbers:
+        return False
     numbers.remove(step)
-    return current_rank().rank in numbers
+    rank = current_rank().rank
+    return rank == 0 or rank in numbers
 
 
 def supersede(adapter: SaveAdapter, path: str | Path, step: int) -> None:

@@ -31,7 +31,8 @@ _PER_SECOND: Final = {"time": 1, "time_ms": 10**3, "time_ns": 10**9, "monotonic"
 _DATE: Final = "datetime"
 _UTC_DATE: Final = "datetime_utc"
 """The clock of a datetime with any time zone, which is restored in UTC. `_DATE` is that of one without a zone."""
-_FURTHEST_DEADLINE_S: Final = 31 * 86400
+_DAY_S: Final = 86400
+_FURTHEST_DEADLINE_S: Final = 31 * _DAY_S
 _CLOCK_WORD: Final = re.compile(r"(^|_)(time|timer|timestamp|clock|now|monotonic|perf_counter|deadline)($|_)")
 _MONOTONIC_CALL: Final = re.compile(r"(monotonic|perf_counter)(_ns)?|default_timer|_?(clock|now)")
 _TEMPORARY: Final = frozenset({"mkdtemp", "mkstemp"})
@@ -51,16 +52,12 @@ class Clocks:
         """What each clock read when this process began. A smaller number cannot be one of its readings."""
 
     def clock_of(self, value: Any, owner: type, attribute: str) -> str | None:
-        """Return the clock that this process has read to get `value`, if any."""
+        """Return the clock from which `value` was read, if any. The value is in `attribute` of the class `owner`."""
         if type(value) is datetime:
-            seconds = value.timestamp() - time.time() if value.year > 1970 else float("-inf")
-            is_near = self._earliest["time"] - time.time() - 86400 <= seconds <= _FURTHEST_DEADLINE_S  # any time zone
-            if not is_near:
-                return None
-            return _DATE if value.tzinfo is None else _UTC_DATE
-
+            return self._clock_of_date(value)
         if type(value) not in {int, float}:
             return None
+
         for name, earliest in self._earliest.items():
             if value < earliest:
                 continue
@@ -71,6 +68,16 @@ class Clocks:
             if is_unmistakable or (fits and self._may_read(name, owner, attribute)):
                 return name
         return None
+
+    def _clock_of_date(self, date: datetime) -> str | None:
+        if date.year <= 1970:  # too old, and `timestamp` may fail for a value such as `datetime.min`
+            return None
+        date_offset_s = date.timestamp() - time.time()
+        process_start_offset_s = self._earliest["time"] - time.time()
+        # The day's margin is for a date without a time zone, which may have been read in any.
+        if not process_start_offset_s - _DAY_S <= date_offset_s <= _FURTHEST_DEADLINE_S:
+            return None
+        return _DATE if date.tzinfo is None else _UTC_DATE
 
     def is_temporary_path(self, value: Any, owner: type, attribute: str) -> bool:
         is_path = type(value) is str and value.startswith("/")

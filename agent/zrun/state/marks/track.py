@@ -72,7 +72,9 @@ class Track:
         """The position of the latest mark, even if it was dropped because its state was not new."""
 
     def count(self, digest: int | None) -> None:
-        if len(self.first_digests) == self.position < _FIRST_DIGESTS:
+        """Advance by one batch, which has this digest."""
+        has_all_earlier_digests = len(self.first_digests) == self.position
+        if has_all_earlier_digests and self.position < _FIRST_DIGESTS:
             self.first_digests.append(digest)
         self.position += 1
         self._digests.append(digest)

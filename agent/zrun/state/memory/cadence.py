@@ -281,10 +281,11 @@ class MemoryCadence:
         self._schedule_next(step, measured)
 
     def _schedule_next(self, step: int, measured: Measurements) -> None:
-        self.next_at = self._earliest = step + 1
+        self._earliest = step + 1
+        self.next_at = step + 1
         if self._every.isdigit():
-            # The next multiple of the interval.
-            self.next_at = step + int(self._every) - step % int(self._every)
+            interval = int(self._every)
+            self.next_at = step + interval - step % interval  # its next multiple
         if step == self._resumed:
             return  # the rules below need the duration of a step, and none has run yet
 

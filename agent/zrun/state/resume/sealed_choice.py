@@ -87,6 +87,7 @@ def _inspect(consensus: Consensus, find_defect: DefectCheck, candidate: Candidat
         sealed = seal.read(path)
         return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
 
-    problems = consensus.problems(chooser.inspected_for_resume(check, candidate).defect)
+    own_defect = chooser.inspected_for_resume(check, candidate).defect  # runs `check`, and retries a failed read
+    problems = consensus.problems(own_defect)
     defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
     return replace(candidate, defect=defect or None, seal=sealed)

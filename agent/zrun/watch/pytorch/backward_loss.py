@@ -233,6 +233,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 def install_scaling(patches: Patches, _rank: RankContext) -> None:
     """Follow another library's loss scaling, in its methods `scale` and `backward`."""
-    for loss in _installed:
-        for target in patches.targets(Kind.WRAPPER):
-            patches.around(target, loss.scale if target.endswith(".scale") else loss.engine_backward)
+    if not _installed:
+        return
+    loss = _installed[0]
+    for target in patches.targets(Kind.WRAPPER):
+        patches.around(target, loss.scale if target.endswith(".scale") else loss.engine_backward)

@@ -25,6 +25,10 @@ SHARE: Final = 0.01
 _PERIOD_S: Final = 1.0
 _GAPS: Final = 0.25
 """A CPU that is idle for no more than this share of the time counts as busy: those are the waits within a step."""
+# The columns of a CPU's line in /proc/stat.
+_NICE: Final = 2
+_IDLE: Final = 4
+_IOWAIT: Final = 5
 
 
 class Pace:
@@ -105,8 +109,10 @@ class Pacer:
             self._pace.slept(seconds, idle_s - self._withheld_cpus * seconds)
 
     def _read_idle_s(self) -> float:
-        """Return the idle time of the standby's CPUs. Work at a lower priority counts too: it yields to the standby."""
-        columns = (4, 5) if os.nice(0) > 0 else (2, 4, 5)  # nice, idle, iowait
+        """Return the idle time of the standby's CPUs."""
+        # Processes with a low priority yield to the standby, so their time counts as idle, unless it is one of them.
+        has_low_priority = os.nice(0) > 0
+        columns = (_IDLE, _IOWAIT) if has_low_priority else (_NICE, _IDLE, _IOWAIT)
         rows = map(str.split, (PROC / "stat").read_text().splitlines())
         return sum(int(row[column]) for row in rows if row and row[0] in self._cpus for column in columns) / TICKS_S
 

@@ -41,18 +41,22 @@ TORCHRUN_GRACE_S: Final = 30.0
 """The time that torchrun leaves between SIGTERM and SIGKILL after a crash."""
 
 
-def send_desired_states(context: EventContext, heard: str = "", last: DesiredStateKey | None = None) -> DesiredStateKey:
-    """Send changed desired states, and resend to the reporting node `heard` if its report disagrees.
+def send_desired_states(
+    context: EventContext, reporting_node: str = "", previous_key: DesiredStateKey | None = None
+) -> DesiredStateKey:
+    """Send the desired states that have changed, and return the job's `desired_state_key`.
 
-    `last` is the result of the previous call. While it is unchanged, only the reporting node is checked; otherwise a
-    round of reports would take time quadratic in the number of nodes.
+    If the event is a report, `reporting_node` has sent it. That node gets its order again if it is not following it.
+
+    While the key equals `previous_key`, only the reporting node is checked. Otherwise a round of reports would take
+    time quadratic in the number of nodes.
     """
     job = context.job
     key = desired_state_key(context.job)
-    if key != last:
+    if key != previous_key:
         nodes_to_check = list(job.nodes.values())
-    elif heard:
-        nodes_to_check = [job.nodes[heard]]
+    elif reporting_node:
+        nodes_to_check = [job.nodes[reporting_node]]
     else:
         nodes_to_check = []
 
@@ -60,13 +64,19 @@ def send_desired_states(context: EventContext, heard: str = "", last: DesiredSta
         order = derive_desired_state(job, node)
         if order is None:
             continue
-        last_order = node.order if node.order_boot == node.boot else None
-        if last_order is None or _differs(last_order, order) or (node.name == heard and disagrees(node, order)):
-            order = _with_event_number(order, context.number)
+        last_order = _last_order(node)
+        has_changed = last_order is None or _differs(last_order, order)
+        if has_changed or (node.name == reporting_node and disagrees(node, order)):
+            order = replace(order, because=context.number)  # the number of the event that has caused the order
             node.order = order
             node.order_boot = node.boot
             context.actions.append(SendDesiredState(node.name, node.boot, order, context.number))
     return key
+
+
+def _last_order(node: Member) -> JobOrder | None:
+    """Return the order last sent to the node, unless its agent has restarted since. `boot` is the id of a start."""
+    return node.order if node.order_boot == node.boot else None
 
 
 def desired_state_key(job: Job) -> DesiredStateKey:
@@ -118,8 +128,11 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
     # The job has ended before its first attempt, but the nodes that were checked have an order to withdraw.
     if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
         return JobOrder(release=True, why=job.reason)
-    if current is None or not node.boot:  # a node can outlive the journal that knew its attempt
-        return _idle_state(job, node) if node.boot and node.attempt and not job.over else None
+    if not node.boot:  # there is no agent to send an order to
+        return None
+    if current is None:
+        # The job has had no attempt. If the node reports one nevertheless, that is left over from a lost journal.
+        return _idle_state(job, node) if node.attempt and not job.over else None
 
     if job.over:
         involved = node.order is not None or node.attempt > 0
@@ -156,7 +169,7 @@ def disagrees(node: Member, order: JobOrder) -> bool:
 
 def _idle_state(job: Job, node: Member) -> JobOrder | None:
     """Return the order for a node without work: kill what is left of an old attempt, stand by, or do nothing."""
-    last_order = node.order if node.order_boot == node.boot else None
+    last_order = _last_order(node)
     if node.doing not in {Doing.IDLE, Doing.FINISHED} and node.attempt > 0:
         if last_order is not None and last_order.ending is not None and last_order.attempt == node.attempt:
             return last_order
@@ -266,14 +279,15 @@ def _ending(job: Job) -> Ending:
     """Return how the ranks end: as a stop requests, as under torchrun if zrun only observes, or else by a kill."""
     incident = job.open_incident
     if (stop := job.pending_stop) is not None:
-        node_leaves = incident is not None and incident.fault is FaultClass.PREEMPTION
         # If a signal or a preemption has caused the stop, the script's own handler gets the signal after the save.
-        signalled = stop.how is End.SAVE and (stop.what == "preempt" or stop.signal != "TERM" or node_leaves)
+        is_preempted = stop.what == "preempt" or (incident is not None and incident.fault is FaultClass.PREEMPTION)
+        names_signal = stop.signal != "TERM"  # TERM is the default, so it does not show that a signal came
+        signalled = stop.how is End.SAVE and (is_preempted or names_signal)
         return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
 
     if job.spec is not None and job.spec.observe and incident is not None:
-        is_explicit = job.spec.stop_grace_s != STOP_GRACE_S
-        return Ending(End.TERM, job.spec.stop_grace_s if is_explicit else TORCHRUN_GRACE_S, incident.headline)
+        user_set_grace = job.spec.stop_grace_s != STOP_GRACE_S
+        return Ending(End.TERM, job.spec.stop_grace_s if user_set_grace else TORCHRUN_GRACE_S, incident.headline)
     # With `keep`, the ranks may first finish a snapshot, because another attempt may follow the fault.
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
@@ -297,7 +311,3 @@ def _normalize(order: JobOrder) -> JobOrder:
 
 def _normalize_ending(ending: Ending) -> Ending:
     return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s)
-
-
-def _with_event_number(order: JobOrder, number: int) -> JobOrder:
-    return replace(order, because=number)

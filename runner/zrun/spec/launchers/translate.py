@@ -80,7 +80,8 @@ def _remove_launcher(translation: Translation) -> bool:
 
     folder, _, name = first.rpartition("/")
     # A command that runs once per node keeps its launcher, which zrun takes over when the command reaches it.
-    if translation.once_per_node and (name in LAUNCHERS or (first == "-m" and set(rest[:1]) & _LAUNCHER_MODULES)):
+    is_launcher = name in LAUNCHERS or (first == "-m" and bool(rest) and rest[0] in _LAUNCHER_MODULES)
+    if translation.once_per_node and is_launcher:
         translation.names_launcher = True
         return False
     # `.venv/bin/torchrun` would start the ranks with the Python beside it.
@@ -117,43 +118,58 @@ def _remove_launcher(translation: Translation) -> bool:
 def _resolve_program(translation: Translation) -> None:
     """Decide between running a Python script inside the rank, which gives full monitoring, and `launcher: exec`.
 
-    The first case that matches the command's first word applies:
-
-        an existing .py file                    runs inside the rank, unless `translation.execute` is set
-        a file with a Python shebang            runs inside the rank; the shebang may choose the job's `python`
-        an installed program, except a shell    is left undecided, unless `translation.execute` is set
-        a shell, a shell script or a binary     gets `launcher: exec`, and runs once per node if it calls a launcher
-
-    `translation.execute` says that the word is meant as a program, as after `--no-python`.
+    `translation.execute` says that the command's first word is meant as a program, as after `--no-python`.
     """
     first = translation.run[0]
-    if first.endswith(".py") and not translation.execute and _is_file(translation.workdir / first):
-        return
-
     file = translation.workdir / first
+    if first.endswith(".py") and not translation.execute and _is_file(file):
+        return  # the ordinary case, which runs inside the rank
+
     installed = None if "/" in first or _is_file(file) else _find_installed(first, translation)
     head = translation.read_head(installed or file)
     if shebang := _SHEBANG.match(head):
-        if installed:
-            translation.run[0] = str(installed)
+        _resolve_python_program(translation, installed, interpreter=shebang[1])
+    else:
+        _resolve_other_program(translation, installed, head)
 
-        # The shebang counts where a shell would obey it. It is only a default, so a `python` in front of the file wins.
-        is_typed_path = translation.follows_path and is_installed_apart()
-        names_other_python = str(Path(shebang[1]).parent) not in (".", *training_folders())
-        if (installed or translation.execute or is_typed_path) and names_other_python:
-            translation.set("python", shebang[1])
+
+def _resolve_python_program(translation: Translation, installed: Path | None, interpreter: str) -> None:
+    """Have a file with a Python shebang run inside the rank. `installed` is its path, if it was found by its name."""
+    if installed:
+        translation.run[0] = str(installed)
+
+    # `follows_path` says that the command must act as in the user's shell. If pipx or `uv tool` has installed zrun
+    # apart from the user's packages, zrun's own Python is no substitute for the shebang's.
+    needs_users_python = translation.follows_path and is_installed_apart()
+    obeys_shebang = installed or translation.execute or needs_users_python
+    # The folder is "." for a bare `python3`. Neither that nor the Python of zrun's environment needs a setting.
+    names_other_python = str(Path(interpreter).parent) not in (".", *training_folders())
+    if obeys_shebang and names_other_python:
+        translation.set("python", interpreter)  # only a default, so a `python` in front of the file wins
+
+
+def _resolve_other_program(translation: Translation, installed: Path | None, head: str) -> None:
+    """Set `launcher: exec` for a shell, a shell script or a binary. `head` is the start of its file."""
+    first = translation.run[0]
+    is_shell = Path(first).name in _SHELLS
+    # A wrapper such as `uv run` has become the job's `setup`, which may put the program on PATH only later.
+    may_be_installed = installed is not None or "setup" in translation.settings
+    if translation.once_per_node and may_be_installed:
+        translation.execute = True
+    if installed and not (is_shell or translation.execute):
+        # It may be an unknown launcher, which must not run once per rank. So the user has to set `launcher: exec`.
         return
 
-    is_shell = Path(first).name in _SHELLS
-    # A wrapper such as `uv run` has become a `setup`, which may put the program on PATH only later.
-    translation.execute |= translation.once_per_node and (installed is not None or "setup" in translation.settings)
-    if installed and not (is_shell or translation.execute):
-        return  # perhaps a launcher that must not run once per rank, so it takes an explicit `launcher: exec`
-    if translation.execute or is_shell or first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head):
+    is_script_or_binary = first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head)
+    if translation.execute or is_shell or is_script_or_binary:
         translation.set("launcher", "exec", quoted(first))
-        script = next((word for word in translation.run[1:] if not word.startswith("-")), "")
-        # A shell's first argument is either a script's file or, after -c, the script itself.
-        _check_nested_launcher(translation, (translation.read_head(script) or script) if is_shell else head)
+        _check_nested_launcher(translation, _script_of_shell(translation) if is_shell else head)
+
+
+def _script_of_shell(translation: Translation) -> str:
+    """Return the text that a shell will run. Its first argument is a script's file or, after -c, the script itself."""
+    argument = next((word for word in translation.run[1:] if not word.startswith("-")), "")
+    return translation.read_head(argument) or argument
 
 
 def _check_nested_launcher(translation: Translation, script: str) -> None:
@@ -174,21 +190,18 @@ def _run_once_per_node(translation: Translation, origin: str) -> None:
 
 
 def _find_installed(name: str, translation: Translation) -> Path | None:
-    """Return the path of the installed program `name`, or None.
+    """Return the path of the installed program `name`, or None. Normally, the one beside the job's Python wins."""
+    has_python_path = "/" in translation.python
+    interpreter = translation.python if has_python_path else default_python()
+    search_path = translation.environment.get("PATH") or env.get("PATH")
+    program = shutil.which(name, path=os.pathsep.join([str(Path(interpreter).parent), search_path]))
 
-    Normally, the program beside the job's interpreter wins. The one on PATH wins if the command must act as in the
-    user's shell, or if the job names no interpreter's path and zrun is *installed apart*, by pipx or `uv tool`. A
-    wrapper in a `shims` folder, such as pyenv's, is always the last choice.
-    """
-    is_named = "/" in translation.python
-    interpreter = translation.python if is_named else default_python()
-    folders = [str(Path(interpreter).parent), translation.environment.get("PATH") or env.get("PATH")]
-    program = shutil.which(name, path=os.pathsep.join(folders))
-
-    follows_path = translation.follows_path or (is_installed_apart() and not is_named)
-    on_path = shutil.which(name, path=folders[-1]) if follows_path else None
-    if on_path and Path(on_path).parent.name != "shims":
-        program = on_path
+    # PATH wins if the command must act as in the user's shell, or if neither the job nor zrun's own installation
+    # tells where the user's environment is.
+    if translation.follows_path or (is_installed_apart() and not has_python_path):
+        on_path = shutil.which(name, path=search_path)
+        if on_path and Path(on_path).parent.name != "shims":  # such a folder, as of pyenv, holds only wrappers
+            program = on_path
     return Path(program).absolute() if program else None
 
 

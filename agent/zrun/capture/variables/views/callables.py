@@ -27,27 +27,32 @@ def view_callable(value: Any, own: OwnCode) -> View:
     if kind is functools.partial:
         return View(Kind.PARTIAL, items=[value.func, value.args, value.keywords])
     if kind is BuiltinFunctionType:
-        return View(Kind.FIXED, value.__qualname__, items=[value.__self__])
-
+        return View(Kind.FIXED, shape=value.__qualname__, items=[value.__self__])
     if not caches.is_cache(kind):
         return _of_function(value, own)
+
+    # The function is under `lru_cache`. That cache is saved if the script has made it, and not if a library has.
     if own.has(str(value.__module__)) or not _is_exported(value):
         return _of_cache(value)
-    # A library's own cache is not looked into, so its shape counts no random results.
-    return View(Kind.FIXED, [*name_of(value), 0])
+    return View(Kind.FIXED, shape=_cache_shape(value, random_results=0))
 
 
 def _of_function(value: Any, own: OwnCode) -> View:
+    """View a plain function. The script's own are looked into, and so are closures that a library has made."""
+    # `functools.wraps` copies `__module__` to a wrapper, so only the globals tell where the code really comes from.
     defining_module = str(value.__globals__.get("__name__"))
     is_own = own.has(str(value.__module__)) and own.has(defining_module)
+    # A "plain" library may keep training state in a closure. That excludes torch and the standard library, for example.
     is_library_closure = value.__closure__ and is_plain_library(defining_module) and "__wrapped__" not in vars(value)
     if is_own or is_library_closure:
-        members = (members_of(value) or {}) | {f"{name}[attribute]": member for name, member in vars(value).items()}
-        return View(Kind.FUNCTION, name_of(value), value.__code__.co_firstlineno, members=members)
+        closure_and_defaults = members_of(value) or {}
+        attributes = {f"{name}[attribute]": member for name, member in vars(value).items()}
+        members = closure_and_defaults | attributes
+        return View(Kind.FUNCTION, shape=name_of(value), content=value.__code__.co_firstlineno, members=members)
 
     # Of a library's other functions, only what they wrap counts, as under `@torch.no_grad()`.
     wrapped = vars(value).get("__wrapped__")
-    return View(Kind.FUNCTION, name_of(value), items=[] if wrapped is None else [wrapped])
+    return View(Kind.FUNCTION, shape=name_of(value), items=[] if wrapped is None else [wrapped])
 
 
 def _is_exported(function: Any) -> bool:
@@ -57,16 +62,28 @@ def _is_exported(function: Any) -> bool:
 
 
 def _of_cache(cache: Any) -> View:
-    """View a function under `lru_cache`.
-
-    A resume refills the cache by making the calls again, which would draw other random numbers. So if the function
-    draws any, the shape includes the number of its immutable results. A change of that number is then refused.
-    """
+    """View a function under `lru_cache`, with the cached calls as keys and their results as items."""
     entries = caches.entries_of(cache)
-    results = [result for _, result in entries]
-    names = getattr(getattr(cache.__wrapped__, "__code__", None), "co_names", ())
-    has_draws = any(map(headers.DRAWS.fullmatch, names))
-    drawn = sum(atoms.encode(result) is not MISSING for result in results) if has_draws else 0
-    members = state_attributes(cache) | {"[function]": cache.__wrapped__}
     calls = [call for call, _ in entries]
-    return View(Kind.CACHE, [*name_of(cache), drawn], keys=calls, items=results, members=members)
+    results = [result for _, result in entries]
+    random_results = _count_random_results(cache.__wrapped__, results)
+    members = state_attributes(cache) | {"[function]": cache.__wrapped__}
+    return View(Kind.CACHE, shape=_cache_shape(cache, random_results), keys=calls, items=results, members=members)
+
+
+def _count_random_results(function: Any, results: list[Any]) -> int:
+    """Count the cached results that a resume could not bring back.
+
+    A resume refills a cache by making the calls again. A function that draws random numbers then gives other results.
+    A mutable one can be overwritten with the saved value, but an *atom*, such as a float or a string, cannot.
+    """
+    names_in_code = getattr(getattr(function, "__code__", None), "co_names", ())
+    draws_random_numbers = any(map(headers.DRAWS.fullmatch, names_in_code))
+    if not draws_random_numbers:
+        return 0
+    return sum(atoms.encode(result) is not MISSING for result in results)
+
+
+def _cache_shape(cache: Any, random_results: int) -> list[Any]:
+    """Return a shape such as ["data", "noise", 3]. A resume is refused if the live cache has another count."""
+    return [*name_of(cache), random_results]

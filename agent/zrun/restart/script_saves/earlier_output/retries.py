@@ -83,10 +83,11 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
         return state
 
     points_at_output = failure.says_exists or bool(failure.named)
-    # Stay in PLAIN if there is nothing to rename, if a rename would lose the training, or if the script has got as far
-    # as its load.
-    if not failure.folders or failure.would_start_over or (failure.has_loaded and not points_at_output):
-        return RetryState()
+    if not failure.folders or failure.would_start_over:
+        return RetryState(RetryStage.PLAIN)
+    # A script that has loaded its checkpoint evidently expects to find earlier output.
+    if failure.has_loaded and not points_at_output:
+        return RetryState(RetryStage.PLAIN)
     # The checkpoint that zrun has passed may be the cause, rather than the folder. So rename nothing yet.
     if (failure.may_be_option or failure.is_from_argument) and not failure.says_exists:
         return RetryState(RetryStage.SUSPECTED)
@@ -105,14 +106,17 @@ def is_free(state: RetryState, next_state: RetryState) -> bool:
 
 
 def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
-    """Return an attempt's state, from what the ranks of the one before have proposed and from ZRUN_RESTART_CAUSE.
+    """Return an attempt's state, from what the ranks of the one before have proposed.
 
-    A rank also fails when another has died. So ASIDE needs the coordinator to have found the refusal to be the cause.
+    `cause` is ZRUN_RESTART_CAUSE. After a fault, it begins with "incident" and ends with that fault's class.
     """
     stage = max((proposal.stage for proposal in proposed), default=RetryStage.PLAIN)
-    # The cause begins with "incident" after a fault, and then ends with that fault's class.
-    if not cause.startswith("incident") or (stage is RetryStage.ASIDE and not follows_refusal(cause)):
-        return RetryState()
+    if not cause.startswith("incident"):
+        return RetryState(RetryStage.PLAIN)
+    # The rank that proposed the rename may have failed only because another had died. The root cause then differs.
+    if stage is RetryStage.ASIDE and not follows_refusal(cause):
+        return RetryState(RetryStage.PLAIN)
+
     folders = {folder for proposal in proposed if proposal.stage is stage for folder in proposal.folders}
     # A folder inside another one moves with it.
     return RetryState(stage, frozenset(folder for folder in folders if folders.isdisjoint(folder.parents)))

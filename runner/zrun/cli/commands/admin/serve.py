@@ -147,6 +147,7 @@ def agent(
 
     if respawn:
         # This process stays as the parent, and runs the same command line without --respawn as its child.
+        # --own-env shows that a scheduler has started it. The parent then also watches for the loss of the batch host.
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"], embedded if own_env else None)
     with long_lived_objects():
         _import_structlog()

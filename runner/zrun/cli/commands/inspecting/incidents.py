@@ -4,7 +4,7 @@ import click
 
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
-from zrun.cli.output.verdict import format_cause, headline
+from zrun.cli.output.incident_text import format_cause, headline
 from zrun.client.lookup import find, find_training, read_json
 from zrun.core.errors import NotFoundError
 from zrun.decisions.views.account import itemize_cost, summarize_cost, without_cause

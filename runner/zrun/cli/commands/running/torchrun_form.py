@@ -8,7 +8,7 @@ the others join it.
 import shlex
 import subprocess
 import uuid
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -89,52 +89,84 @@ def parse(words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
     return torchrun.parse_with_installed(PARSER, words, lambda text: console.say(f"zrun: {text}"))
 
 
-def read_command(given: dict[str, str], overrides: list[str], program: list[str], command: Translation) -> Request:
-    """Return the job for these options. Raises Wrong.
+def read_command(given: dict[str, str], overrides: list[str], program: list[str], translation: Translation) -> Request:
+    """Return the job for a command line. Raises Wrong.
 
-    `command` collects the job's fields. It arrives with only what the caller knows apart from the options.
-
-    `given` stays as the user typed it. `options` is a copy, from which each group is removed if this function handles
-    it: the rendezvous, the values that ranks see, and the routing of their streams. The rest becomes job fields.
+    For `zrun --nnodes 2 --set a=b train.py`, `given` has {"nnodes": "2"}, `overrides` is ["a=b"], and `program` is
+    ["train.py"]. `translation` brings the working directory and the environment, and collects the job's fields.
     """
     if program and program[0].endswith((".yaml", ".yml")):
         raise Wrong(f"{program[0]} is a job file, not a script", f"run it with `zrun launch {program[0]}`")
 
-    options = {name: value for name, value in given.items() if name != TYPED}
-    meeting = None
+    # `options` is a working copy, from which those that need no further translation are removed.
+    options = _without(given, [TYPED])
     rank_filter = [rank for rank in options.pop("local-ranks-filter", "").split(",") if rank]
-
     try:
         _, max_nodes = units.nodes(options.get("nnodes", "1"))
     except Wrong as wrong:
         raise Wrong(f"--nnodes: {wrong.message}", wrong.suggestion) from None
+
+    meeting = None
     if max_nodes > 1:
-        meeting = rendezvous.parse(options, max_nodes, command.ignore)
-        options = {name: value for name, value in options.items() if name not in torchrun.RENDEZVOUS}
-        command.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
-        command.set("placement.gather", f"{meeting.last_call_s}s")
-        if meeting.id:
-            command.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
+        meeting = _read_rendezvous(options, max_nodes, translation)
+        options = _without(options, torchrun.RENDEZVOUS)
     elif options.get("rdzv-backend", "static") == "static" and options.get("node-rank", "0") != "0":
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
-
     if options.get("nproc-per-node", "").isalpha():
-        options["nproc-per-node"] = _count_devices(options["nproc-per-node"], command)
+        options["nproc-per-node"] = _count_devices(options["nproc-per-node"], translation)
+
+    spec = _build_spec(options, overrides, program, translation)
+    spec = _with_torchrun_settings(spec, given, meeting)
+    spec = hide_secrets(spec, translation.environment)
+    if spec.nodes_max != max_nodes or not isinstance(spec.nproc_per_node, int):
+        raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
+    for notice in translation.notices:
+        console.say(f"zrun: {notice}")
+
+    shown_ranks = frozenset(torchrun.read_integer("--local-ranks-filter", rank) for rank in rank_filter)
+    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, shown_ranks)
+    if layout is not None and spec.secrets:
+        console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
+        layout = None
+    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, shown_ranks), layout)
+
+
+def _without(options: dict[str, str], names: Container[str]) -> dict[str, str]:
+    return {name: value for name, value in options.items() if name not in names}
+
+
+def _read_rendezvous(options: dict[str, str], max_nodes: int, translation: Translation) -> rendezvous.Rendezvous:
+    """Return where the nodes meet, and set the job's fields for the rendezvous's timeouts and id."""
+    meeting = rendezvous.parse(options, max_nodes, translation.ignore)
+    translation.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
+    translation.set("placement.gather", f"{meeting.last_call_s}s")
+    if meeting.id:
+        translation.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
+    return meeting
+
+
+def _build_spec(options: dict[str, str], overrides: list[str], program: list[str], translation: Translation) -> JobSpec:
+    """Turn zrun's own options, then torchrun's, and then the program's words into the fields of a job."""
     if "restart-args" in options:
-        command.set("restart.args", options["restart-args"], "--restart-args")
+        translation.set("restart.args", options["restart-args"], "--restart-args")
     if "observe" in options:
-        command.set("observe", "true", "--observe")
+        translation.set("observe", "true", "--observe")
     if "capture-loop" in options:
-        command.set("checkpoint.capture_loop", "true", "--capture-loop")
+        translation.set("checkpoint.capture_loop", "true", "--capture-loop")
 
-    options = {name: value for name, value in options.items() if name not in torchrun_values.OPTIONS}
+    # Options such as --master-port are left to `_with_torchrun_settings`. Those such as --tee go into the request's
+    # layout, unless --rank-prefix says that there is none.
+    options = _without(options, torchrun_values.OPTIONS)
     if "rank-prefix" not in options:
-        options = {name: value for name, value in options.items() if name not in STREAM_OPTIONS}
-    # These two calls fill in `command`: first from torchrun's options, and then from the program's words.
-    torchrun.apply_options(command, options, program, [])
-    translate(command)
-    spec = load_command(command, options.get("name") or name_for(command.run), overrides, on_this_machine=True)
+        options = _without(options, STREAM_OPTIONS)
+    torchrun.apply_options(translation, options, program, [])
 
+    translate(translation)
+    return load_command(translation, options.get("name") or name_for(translation.run), overrides, on_this_machine=True)
+
+
+def _with_torchrun_settings(spec: JobSpec, given: dict[str, str], meeting: rendezvous.Rendezvous | None) -> JobSpec:
+    """Add what torchrun would tell the ranks, such as the store's port, and the options to store with the job."""
     stored_options = {name: value for name, value in given.items() if name in _PASSED_ON}
     torchrun_settings = torchrun_values.resolve(Torchrun(options=stored_options), given, meeting, spec)
     # The signals of `--signals-to-handle` must reach the script as they are. If they were preemption signals too, an
@@ -142,18 +174,7 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     preempt = msgspec.structs.replace(
         spec.preempt, signals=[name for name in spec.preempt.signals if name not in torchrun_settings.signals]
     )
-    spec = hide_secrets(msgspec.structs.replace(spec, torchrun=torchrun_settings, preempt=preempt), command.environment)
-    if spec.nodes_max != max_nodes or not isinstance(spec.nproc_per_node, int):
-        raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
-
-    for notice in command.notices:
-        console.say(f"zrun: {notice}")
-    shown_ranks = frozenset(torchrun.read_integer("--local-ranks-filter", rank) for rank in rank_filter)
-    layout = None if "rank-prefix" in options else read_layout(given, spec.nproc_per_node, shown_ranks)
-    if layout is not None and spec.secrets:
-        console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
-        layout = None
-    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, shown_ranks), layout)
+    return msgspec.structs.replace(spec, torchrun=torchrun_settings, preempt=preempt)
 
 
 def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run: bool) -> str:
@@ -183,9 +204,9 @@ def name_for(words: list[str]) -> str:
     return to_job_name(words[1] if words[0] == "-m" and words[1:] else Path(script).stem)
 
 
-def _count_devices(kind: str, command: Translation) -> str:
+def _count_devices(kind: str, translation: Translation) -> str:
     """Ask torch what auto, gpu, cpu or xpu means here, so that the world size is the same as under torchrun."""
-    argv = [command.environment.get("PYTHON_EXEC") or default_python(), "-c", _COUNT_DEVICES, kind]
+    argv = [translation.environment.get("PYTHON_EXEC") or default_python(), "-c", _COUNT_DEVICES, kind]
     process = subprocess.run(argv, capture_output=True, errors="replace", check=False)
     if process.returncode:
         cause = process.stderr.strip().rpartition("\n")[2]
