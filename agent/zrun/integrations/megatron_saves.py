@@ -1,9 +1,10 @@
 """Has Megatron-LM save when zrun asks, and keeps those saves from deleting its own.
 
-After each step, megatron.py calls `after_step` in the place of Megatron's `checkpoint_and_decide_exit`. That leads,
-through `SaveRequests`, to `save(force=False)`, which runs Megatron's own decision. If zrun needs an extra save, it then
-calls `place`, `write` with a hidden path, `facts`, and after the rename `make_newest`. If `place` returns None, it
-calls `save(force=True)` instead.
+A *regular* save is one on Megatron's own schedule, and an *extra* save is one that zrun has asked for. An extra save is
+written to a hidden folder, and renamed into `--save` once it is complete.
+
+After each step, megatron.py calls `after_step` in the place of Megatron's `checkpoint_and_decide_exit`. That tells
+`SaveRequests`, which decides whether an extra save is needed, and calls back the methods from `save` on.
 """
 
 import sys
@@ -21,7 +22,7 @@ from zrun.watch.rank.context import RankContext, current_rank
 
 _TRACKER_FILE: Final = "latest_checkpointed_iteration.txt"
 _redirected: dict[str, str] = {}
-"""During an extra save: the hidden folder that stands for `--save`."""
+"""During an extra save, this maps the path in `--save` to the hidden folder. Otherwise it is empty."""
 
 
 def _folder_of(root: str, step: int) -> str:
@@ -39,7 +40,9 @@ class MegatronSaves(StagedSaves):
 
     def __init__(self, training: Any) -> None:
         self._training = training
+        """Megatron's module with the training loop."""
         self._args = training.get_args()
+        # Take this function from Megatron's module for background saves, which is found through another of its names.
         self._is_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
         # Reinforcement learning can be saved only between two rollouts.
         self.enabled = bool(self._args.save and not (self._args.skip_train or vars(self._args).get("perform_rl_step")))
@@ -72,6 +75,10 @@ class MegatronSaves(StagedSaves):
             self._saved_step = arguments["iteration"]
 
     def save(self, step: int, *, force: bool) -> str | None:
+        """Let Megatron save if its schedule says so. Return the checkpoint's folder if this step has been saved.
+
+        With `force`, save in any case, straight into `--save`. That is used only if `place` has returned None.
+        """
         if force:
             self._force()
         elif self._decide is not None:
@@ -86,7 +93,7 @@ class MegatronSaves(StagedSaves):
             raise
 
     def _resume_timers(self) -> None:
-        """Reset Megatron's timers. A failed save leaves them switched, and the next one would fail an assertion."""
+        """Put Megatron's timers back from saving to training after a failed save, or the next would fail an assert."""
         training = self._training
         timers = training.get_timers()
         for action in (
@@ -99,11 +106,13 @@ class MegatronSaves(StagedSaves):
                 action()
 
     def place(self, step: int) -> Path | None:
+        """Return the final folder of an extra save, or None if it cannot be written to a hidden folder first."""
         can_redirect = is_on("megatron-checkpoints") and not is_remote(self._args.save)
         return Path(_folder_of(self._args.save, step)) if can_redirect else None
 
     def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - it is among the arguments
-        self.wait()  # the end of a regular save needs the real paths
+        """Write an extra save to `path`, which is inside the hidden folder, and wait until it is complete."""
+        self.wait()  # a regular save that is still being written must finish before the paths are redirected
         _redirected[str(self._args.save)] = str(path.parent)
         try:
             self._force()
@@ -112,7 +121,7 @@ class MegatronSaves(StagedSaves):
             _redirected.clear()
 
     def facts(self) -> dict[str, Any]:
-        """Record the iteration that the tracker file would name without zrun's saves."""
+        """Return what zrun stores with an extra save: the iteration of the last regular save, or 0."""
         root = self._args.save
         try:
             newest = int(Path(root, _TRACKER_FILE).read_text())
@@ -150,7 +159,10 @@ def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
         return original(_redirected.get(str(checkpoints_path), checkpoints_path), *args, **kwargs)
 
     def delete(original: Callable[..., Any], /, root: str, step: int, *args: Any, **kwargs: Any) -> Any:
-        """`--save-retain-interval` deletes the previous save. It means the previous regular one."""
+        """Delete the previous regular save, where `--save-retain-interval` would delete an extra one.
+
+        With regular saves at 100 and 200 and an extra one at 150, Megatron asks to delete 150. This deletes 100.
+        """
         regular = _regular_iteration(root, step)
         if regular != step:
             # Megatron has checked only whether the extra save may go, so repeat its checks for the regular one.

@@ -52,6 +52,7 @@ def _init_group(local: int) -> torch.device:
     else:
         torch.set_num_threads(1)
     context = current_rank()
+    # `ensure_group` chooses the backend by a model's device, so it gets a dummy model.
     ensure_group(context.rank, context.world_size, nn.Linear(1, 1, device=device))
     return device
 

@@ -148,9 +148,10 @@ def find_whole_job(folder: RunFolder) -> RunFolder:
     """
     if slurm_record.read(folder) is None:
         return folder
-    host = next((entry.host for entry in registry.known() if entry.job == folder.job), "")
-    command = RunFolder(folder.root.parent / host)
-    return command if host and slurm_record.read(command) else folder
+    # An entry's `host` is not a machine, but the id of the command's job.
+    command_job = next((entry.host for entry in registry.known() if entry.job == folder.job), "")
+    command = RunFolder(folder.root.parent / command_job)
+    return command if command_job and slurm_record.read(command) else folder
 
 
 def _must_ask_slurm(folder: RunFolder, standing: Standing) -> bool:

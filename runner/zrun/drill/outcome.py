@@ -71,6 +71,7 @@ def outcomes(faults: Sequence[ScheduledFault], run: RunResult) -> list[Outcome]:
             outcome.problem = f"not injected: {_NOT_INJECTED.get(outcome.fault.kind.name, 'the job ended first')}"
             continue
         outcome.incidents = _incidents_of(outcome, run, claimed_ids)
+        # Only the kinds of fault that must cause an incident have `classes`.
         outcome.together = [
             other.fault
             for other in fault_outcomes

@@ -31,6 +31,7 @@ def jobset_spec(template: dict[str, Any]) -> dict[str, Any]:
 
 def jobset_name(request: RenderRequest) -> str:
     """Return the JobSet's name. Raises UsageError if the names of its pods or its Service would be invalid."""
+    # A JobSet names its Job NAME-REPLICATED_JOB-0. That suffix is not returned, but counts toward the length limit.
     name = job.object_name(request, f"-{CONTAINER}-0")
     if name[0].isdigit():
         raise UsageError(f"{name}: a JobSet name must not begin with a digit", f"--set name=run-{name}")

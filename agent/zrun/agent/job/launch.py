@@ -175,6 +175,7 @@ class Launcher:
         if gpus is not None:
             for index in await gpus.wait_for_release(self._gpu_baseline):
                 job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
+            # `index` is the GPU's number in nvidia-smi, whereas `plan.devices` counts positions among the agent's GPUs.
             self._gpu_baseline = {
                 index: used_memory
                 for position, (index, used_memory) in enumerate(gpus.memory_used().items())

@@ -58,6 +58,7 @@ async def run_check(
         device = local_rank if check.gpus else -1
         commands.append([*command, str(first_rank + local_rank), str(2 * process_count), str(device), str(limit_s)])
 
+    # The coordinator times the all-reduce without the imports, so tell it when the last process has got there.
     computing = process_count
 
     def on_reducing() -> None:
@@ -82,6 +83,7 @@ def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, st
     if (selection := torchrun.device_selection(spec, submitted_env)) is not None:
         variables[torchrun.GPUS] = selection
     variables |= torchrun.visible_devices_env(check.devices, env.get(torchrun.GPUS))
+
     # The plan serves only to select the network interface.
     peers = [Peer("", address) for address in check.addresses]
     plan = LaunchPlan(

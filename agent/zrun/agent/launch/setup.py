@@ -20,17 +20,26 @@ from zrun.wire.report import Vitals
 
 
 class SetupMarkers:
-    """Records completed steps in `node_dir`, the node's directory in the run."""
+    """Records completed steps in `node_dir`, the node's directory in the run.
+
+    The setup commands are the shell text in `spec.setup`. Their *environment* is what they have changed for the ranks,
+    such as exported variables. Once they have succeeded, the agent calls `remember`, which keeps both in memory. It
+    then calls `setup_succeeded` on the storage thread, which writes them to disk for a restarted agent.
+    """
 
     def __init__(self, node_dir: Path) -> None:
         self._setup_done = node_dir / "setup.done"
         self._environment_file = node_dir / "setup-environment.json"
         self._environment = SetupEnvironment()
         self._text: str | None = None
+        """The setup commands that have succeeded and left `_environment`, or None if none are known to have."""
         self._resources_done = node_dir / "resources.done"
 
     def setup_wanted(self, spec: JobSpec) -> bool:
-        """Whether the job has setup commands that have not succeeded here in their current form."""
+        """Whether the job has setup commands that have not succeeded here in their current form.
+
+        If an earlier agent has run them, this also loads the environment that they left.
+        """
         if spec.setup is None or spec.setup == self._text:
             return False
         try:
@@ -51,8 +60,9 @@ class SetupMarkers:
         return self._environment if spec.setup == self._text else SetupEnvironment()
 
     def setup_succeeded(self, text: str) -> None:
-        """Record the success. If the disk is full, a restarted agent runs the commands again."""
+        """Write the remembered environment and the marker. If that fails, a restarted agent runs the commands again."""
         with contextlib.suppress(OSError):
+            # Remove the old marker first, or a failure halfway would pair it with the new commands' environment.
             self._setup_done.unlink(missing_ok=True)
             write_bytes(self._environment_file, json.dumps(msgspec.structs.asdict(self._environment)).encode())
             write_bytes(self._setup_done, _digest(text))

@@ -1,6 +1,7 @@
 """Recognizes ranks that only appear hung: their stack is inside a save, a compilation or an evaluation.
 
 Only suspected ranks are sampled, first when they become suspects and then every few seconds while they stall.
+A stack is judged by the paths of the source files in it.
 """
 
 import re
@@ -15,15 +16,21 @@ FRESH_S: Final = 15.0
 """Older samples are ignored."""
 _SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
 _AWAITS_UNSEEN: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
-"""A dump of only the main thread, which waits at exit for another thread. That unseen thread may be saving."""
+"""Matches a dump of only the main thread, which is joining the other threads at exit. One of those may be saving."""
 _AT_WORK: Final = re.compile(
     _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
     r"|torch/_inductor/(async_compile|codecache|scheduler|graph|select_algorithm)\.py|triton/(compiler|runtime/build)"
     r"|torch/utils/cpp_extension\.py"
 )
+"""Code that saves, loads or compiles. A rank in it counts as busy even if it uses no CPU."""
 _COMPUTES: Final = re.compile(r"torch/utils/_contextlib\.py|torch/(autograd|profiler)/profiler|[/(]subprocess\.py")
-"""Functions without gradients (generate, sample, evaluate), a profile being written, a program being waited for."""
+"""Code in which a rank counts as busy only while it or a child process uses CPU.
+
+`_contextlib.py` wraps functions under `@torch.no_grad()`, such as `generate`. The others write a profile, or wait for
+another program.
+"""
 _IDLE_CPU: Final = 0.05
+"""A process tree that uses fewer cores than this is idle."""
 _MAIN: Final = re.compile(r'^Thread \S+ .*"MainThread"|^Current thread', re.MULTILINE)
 
 
@@ -94,6 +101,7 @@ class StackActivity:
         for rank in moved:
             del self._samples[rank]
 
+        # A rank inside a collective is known to be waiting, so it needs no further sample.
         return [
             rank
             for rank, sample in self._samples.items()

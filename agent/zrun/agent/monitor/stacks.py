@@ -35,10 +35,12 @@ MAX_COLLECTIVES: Final = 50
 """How many of a rank's latest collectives are written."""
 DUMP_SIGNAL: Final = SIGRTMIN + 4
 LIMIT_S: Final = 3.0
+"""The time for taking the stacks of all ranks."""
 LARGEST_DUMP: Final = 1 << 20
 BLOCKED_S: Final = 1.0
 """The GIL counts as blocked after this long without a beat from the watcher thread."""
 ANSWER_S: Final = 0.5
+"""How long a rank gets to write its stacks after the signal."""
 LEAVING_S: Final = 0.1
 """A shorter timeout for a rank that is exiting with an exception and may never respond."""
 QUIET_S: Final = 0.05
@@ -109,7 +111,10 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
 
 
 def user_lines(taken: TakenStacks, users: UserCode, start: Path) -> dict[int, str]:
-    """Map ranks to the file:line of their innermost frame in user code. Ranks without such a frame are left out."""
+    """Map ranks to the file:line of their innermost frame in user code. Ranks without such a frame are left out.
+
+    `users` tells the user's files from libraries. Paths below the directory `start` are shown relative to it.
+    """
     places = {rank: users.in_stack(text) for rank, text in taken.own.items()}
     return {rank: format_location(place, start) for rank, place in places.items() if place is not None}
 
@@ -137,11 +142,13 @@ def fatal_stack(dump: Path) -> str:
 
 
 async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[int]) -> None:
+    """Add a rank's stack to `taken`, and the stacks of its loader's workers if it is waiting for a batch."""
     worker = target.worker
     stack = taken.own[worker.rank] = await stack_of(target)
     if Flag.MEETING in worker.flags:
         taken.in_meeting.add(worker.rank)
-    if Flag.IN_LOADER in worker.flags or "_try_get_data" in stack:  # a prefetching thread does not raise the flag
+    # The flag misses a read by a prefetching thread, so also look for the method in which a DataLoader waits.
+    if Flag.IN_LOADER in worker.flags or "_try_get_data" in stack:
         taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack, rank_pids)
 
 
@@ -159,7 +166,7 @@ async def stack_of(target: DumpTarget) -> str:
 
     if _is_gil_blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
-    # A stopped process, in state T or t, cannot answer a signal.
+    # A stopped process, in state T or t, cannot answer a signal. DUMP_READY says that the handlers are installed.
     if stat.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
         text = await _request_dump(target, stat.proc)
         if text:
@@ -178,6 +185,8 @@ def _is_gil_blocked(worker: WorkerRecord) -> bool:
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     """Signal the rank, and return what it appends to its dump file once that has stopped growing."""
     size_before = _size(target.dump)
+    # The watcher answers DUMP_SIGNAL with all threads' stacks, but needs the GIL for that. faulthandler answers
+    # STUCK_SIGNAL without the GIL, with the stack of the interrupted thread alone.
     if not syscalls.send(proc.pid, STUCK_SIGNAL if _is_gil_blocked(target.worker) else DUMP_SIGNAL, proc.started):
         return ""
 
@@ -250,6 +259,7 @@ def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
         "wchan": procfs.read_or_empty(procfs.PROC / f"{worker.pid}/wchan").strip() or None,
         "exit_code": worker.exit_code,
         "signal": worker.signal,
+        # The `candidate` is an exception that was seen in flight, and that the script might still have handled.
         "last_words": worker.error_report or worker.candidate,
     }
 

@@ -1,11 +1,11 @@
 """Monitors contact with the coordinator and peers, and reports which jobs must stop because of a partition.
 
-The decision itself is in zrun.agent.decisions.partition.
+A node that is cut off must stop its ranks before the coordinator gives their work to another node. This module gathers
+the evidence, and the PartitionDetector in agent/decisions/partition.py decides. The evidence is:
 
-Its inputs are `quiet_s`, the time since the last contact with the coordinator, the replies of the *peers*, which are
-the attempt's other nodes, and the last *joint* collective, in which the ranks of all nodes took part. Under
-Lease.SHARED, the last two can keep the ranks running without a coordinator. Under Lease.STRICT they cannot, so the
-detector is given no peers.
+- `quiet_s`, the time since the last contact with the coordinator;
+- the replies to pings of the *peers*, the attempt's other nodes, each of which tells its own `quiet_s`;
+- the last *joint* collective, in which the ranks of all nodes took part.
 """
 
 import math
@@ -49,9 +49,11 @@ class Reachability:
         self._log = log
         self._alone = alone
         self.reach = PartitionDetector(time.monotonic())
+        """Its `elapsed` is the clock for the times below. That clock leaves out long stalls of the agent itself."""
         self.port = PeerPort(lambda: self.reach.quiet_s, self._answered)
+        """The UDP port that sends and answers pings."""
         self.memory = SnapshotServer()
-        """Serves this node's snapshots. It is opened here, because it shares its port number with the pings."""
+        """Serves this node's snapshots over TCP. It is opened here, because it has the same port number."""
         self.address = ""
 
         self._lease_s = 3.0
@@ -59,6 +61,7 @@ class Reachability:
         self._answered_at: dict[tuple[str, int, str], float] = {}
         """When each peer last answered, by job, attempt and node. It is infinite after a warning about that peer."""
         self._groups: list[PeerGroup] = []
+        """The nodes of each active attempt that has a lease."""
         self._joint: dict[tuple[str, int], JointProgress] = {}
         """By job and attempt."""
         self._coordinator_is_away = False
@@ -105,6 +108,7 @@ class Reachability:
         cut_off = self._find_lost_saves(states)
         why_continuing = ""
         for group in self._groups:
+            # Only a SHARED lease lets ranks run on without a coordinator. For a STRICT one, the peers do not count.
             peers = group.others if group.plan.lease is Lease.SHARED else []
             assessment = self.reach.assess(group.job, peers, lease_s, self._joint_at(group.job, group.plan.attempt))
             if assessment.reading is Connectivity.CUT_OFF:
@@ -140,7 +144,8 @@ class Reachability:
         if plan is None or plan.lease is Lease.NONE or state.doing is Doing.IDLE:
             return None
         if state.doing not in ACTIVE_STATES:
-            return time.monotonic()  # a final save continues without the coordinator
+            # The training is over. The lease counts as just renewed, so that a final save needs no coordinator.
+            return time.monotonic()
         peers = PeerGroup(state.job, plan).others if plan.lease is Lease.SHARED else []
         return self.reach.lease_began(state.job, peers, self._lease_s, self._joint_at(state.job, plan.attempt))
 
@@ -156,7 +161,8 @@ class Reachability:
         for state in states:
             key = (state.job, state.record.attempt)
             self._joint[key] = known.get(key) or JointProgress()
-            if state.doing is Doing.RUNNING:  # a collective that fails also counts as left
+            # After a failure, ranks leave their collectives with an error, which would look like progress.
+            if state.doing is Doing.RUNNING:
                 self._joint[key].observe(state.record.living)
 
     def _joint_at(self, job: str, attempt: int) -> float:
@@ -189,6 +195,7 @@ class Reachability:
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
 
     def _answered(self, job: str, node: str, age_s: float) -> None:
+        """Record a peer's reply, which says that its last contact with the coordinator was `age_s` ago."""
         group = next((group for group in self._groups if group.job == job), None)
         if group is not None:
             self._answered_at[job, group.plan.attempt, node] = self.reach.elapsed

@@ -79,7 +79,10 @@ class Standbys:
         self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
 
     def read_status(self, fileobj: object) -> None:
-        """Read a standby's status, "ready" or a package to exclude. Does nothing if `fileobj` is no standby's."""
+        """Read a standby's status, and pass it on to the agent. Does nothing if `fileobj` is no standby's socket.
+
+        The status is "ready", or "leave out PACKAGE" if the next standby must not preload that package.
+        """
         standby = next((candidate for candidate in self._by_rank.values() if candidate.line is fileobj), None)
         if standby is None:
             return
@@ -105,8 +108,8 @@ class Standbys:
 
     def activate(self, request: ActivateRequest, began: Callable[[int, Proc], None]) -> None:
         """Activate all requested standbys or none, and call `began` for each rank. Raises NotReadyError."""
-        if first := request["first"]:
-            self._offset_ranks(first)
+        if rank_offset := request["first"]:
+            self._offset_ranks(rank_offset)
         configs = {int(rank): text for rank, text in request["ranks"].items()}
         for rank in configs:
             if rank not in self._by_rank or not self._by_rank[rank].ready:

@@ -23,7 +23,12 @@ _HINT: Final = "To leave one to the script, name it in checkpoint.transient"
 
 
 def settings_among(overridden: Sequence[tuple[Node, str]], scopes: list[Scope]) -> list[str]:
-    """Return the paths of the settings. `overridden` has the saved object that holds each value, and its path."""
+    """Return the paths of those overridden values that look like settings.
+
+    For `main.config[epochs]`, `overridden` has the saved description of `main.config`, its *holder*, and that path.
+    `scopes` has the variables of each function or module, such as `main`.
+    """
+    # A variable that a training loop assigns is state, and is expected to differ from its value after the set-up.
     assigned_by_loops = {f"{scope.name}.{name}" for scope in scopes for name in scope.late}
     return [path for holder, path in overridden if _is_setting(holder, path) and path not in assigned_by_loops]
 
@@ -31,11 +36,12 @@ def settings_among(overridden: Sequence[tuple[Node, str]], scopes: list[Scope]) 
 def _is_setting(holder: Node, path: str) -> bool:
     """Return whether the value at `path` is a variable, or looks like a part of a configuration or of the data.
 
-    Other values often change in the first step only. zrun first looks at the variables after that step, so it would
-    mistake such a change for an edit of the set-up.
+    Other values would cause false warnings. Say that the first step sets `model.is_initialized`. zrun first looks at
+    the variables after that step, so it never sees training change the flag, and would blame the difference on an edit.
     """
     is_variable = holder["kind"] == Kind.SCOPE or _is_variable(path)
     holder_is_variable = _is_variable(holder["path"])
+    # The "shape" of a saved object or dict is its class, as [module, name].
     name_of_class = holder["shape"][1] if holder["kind"] in {Kind.OBJECT, Kind.DICT} else ""
     is_in_settings = name_of_class.endswith(_SETTINGS_CLASSES) or (holder_is_variable and name_of_class == "dict")
     return is_variable or is_in_settings or bool(_SETTINGS_NAMES.search(path))
@@ -47,7 +53,11 @@ def _is_variable(path: str) -> bool:
 
 
 def check_outermost_loop(nest: Nest, paths: list[str]) -> None:
-    """Raise RefusalError if the outermost loop has used one of these values already, as in `range(epochs)`."""
+    """Raise RefusalError if the outermost of the nested training loops has used one of these values already.
+
+    In `for epoch in range(epochs)`, the range was built from the new value, so restoring `epochs` comes too late.
+    """
+    # A header is the `for ... in ...` line, and level 0 is the outermost loop. A `while` loop has none.
     if (header := nest.headers.get(0)) is None:
         return
     for path in paths:
@@ -55,10 +65,12 @@ def check_outermost_loop(nest: Nest, paths: list[str]) -> None:
         name = path.replace("[", ".").rstrip("]").rpartition(".")[2]
         if name in header.variables or name in header.attributes:
             place = nest.levels[0].place
+            # The refusal is not lasting: it rules out the existing saves, but zrun may save this loop anew.
             raise RefusalError(f"the set-up has changed {path}, which the loop at {place} uses", lasting=False)
 
 
 def warn(rank: RankContext, paths: list[str], edited_files: list[str]) -> None:
+    """On rank 0, name the overridden settings, and the edited files whose changes the resume may undo."""
     if paths and rank.rank == 0:
         names = format_list(paths, 8)
         rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {_HINT}")

@@ -1,4 +1,7 @@
-"""Knows the script's open files, and the sizes of its logs.
+"""Finds the logs that a captured loop writes, and measures them for each save.
+
+A restarted script runs its set-up again, where `open("loss.csv", "w")` would wipe the rows of the steps so far. So each
+save records the logs' sizes, and the resume puts back what an emptied log held at the saved step.
 
 The `Tracker` reports the script's file operations. Its *ledger* is a record for later attempts, which learn from it
 which logs to protect from their set-up.
@@ -28,29 +31,26 @@ def open_files() -> dict[Any, str]:
 
 def path_of(buffer: Any) -> str | None:
     """Return the absolute path of an open file, or None unless it is one of the script's."""
-    if isinstance(buffer.name, int):
+    if isinstance(buffer.name, int):  # it was opened from a descriptor
         return None
-    path = os.path.abspath(os.fsdecode(buffer.name))  # noqa: PTH100 - as in Appends
+    path = os.path.abspath(os.fsdecode(buffer.name))  # noqa: PTH100 - resolving links at each open would be slow
     return path if is_the_scripts(path) else None
 
 
 class Logs:
-    """The files that the loop adds to. A state has their sizes.
-
-    If a restart's set-up empties one, ChangedFiles puts back what it held at the saved step. Other logs may have more
-    writers than this job, so they are never cut.
-    """
+    """The files that the loop adds to: those that are open now, and those that it has ever opened for appending."""
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
         self._appended: set[str] = set()
+        """The paths that were opened with mode "a". A script may close its log after each row."""
         self._known: set[str] = set()
         """The logs that have been entered in the ledger."""
         tracker.listeners.append(self._on_event)
 
     def _on_event(self, event: FileEvent) -> None:
-        is_new = event.operation is Operation.LOG_OPENED and len(self._appended) < _MAX_LOGS
-        if is_new and "a" in event.buffer.mode and (path := path_of(event.buffer)) is not None:
+        may_add_log = event.operation is Operation.LOG_OPENED and len(self._appended) < _MAX_LOGS
+        if may_add_log and "a" in event.buffer.mode and (path := path_of(event.buffer)) is not None:
             self._appended.add(path)
 
     def sizes(self) -> dict[str, int]:
@@ -73,7 +73,10 @@ class Logs:
         return {path: size for path in measured if (size := _size_of(path)) >= 0}
 
     def resumed(self, sizes: Mapping[str, int]) -> None:
-        """Follow the saved logs again, and name those that have rows from after the state."""
+        """Follow the saved logs again, and name those that have grown since the save.
+
+        They are not cut back to their saved size, because other jobs may write to them too.
+        """
         self._appended.update(sizes)
         if longer := sorted(path for path, size in sizes.items() if _size_of(path) > size):
             self._tracker.rank.say(f"the repeated steps may appear twice in {format_list(longer, 3)}")

@@ -56,7 +56,8 @@ class TrainerPosition:
         """Return the settings that must stay the same for a saved count of batches to apply."""
         args = self._trainer.args
         per_epoch = self.plan.steps_per_epoch
-        length = 0 if per_epoch == args.max_steps else per_epoch  # a stream has no length
+        # For a stream without a length, Trainer takes max_steps as the epoch's length. That may change, so store 0.
+        length = 0 if per_epoch == args.max_steps else per_epoch
         return [args.world_size, args.train_batch_size, args.gradient_accumulation_steps, length]
 
     def locate(self) -> tuple[dict[str, Any], bool]:
@@ -71,6 +72,7 @@ class TrainerPosition:
             return bool(state.save_steps and step % state.save_steps == 0)
         if strategy == "best":
             return bool(step == state.best_global_step)
+        # The reader's count returns to 0 when an epoch ends.
         return bool(strategy == "epoch" and not self.reader.batches)
 
     def locate_checkpoint(self) -> dict[str, Any] | None:

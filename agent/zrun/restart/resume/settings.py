@@ -1,8 +1,7 @@
-"""The settings that define a training, as the script has built them, from whatever variables and files. Pure.
+"""Extracts the settings that define a training, such as `{"learning_rate": "0.001"}`, and compares two sets of them.
 
-A false difference would make a preempted job start over, so whatever may change by itself is left out: names, paths,
-times, seeds, and what concerns only logging, saving or the machine, such as the precision, which scripts choose by GPU.
-Credentials are never recorded.
+A difference means that a saved state belongs to another training, so a false one would make a preempted job start
+over. Therefore whatever may change between two starts of the same training is left out. The functions are pure.
 """
 
 import re
@@ -12,20 +11,30 @@ from enum import Enum
 from typing import Any, Final
 
 SHAPES: Final = "the digest of the parameter shapes"
+"""The name of a setting that callers add, worded as `differences` will show it."""
 _INCIDENTAL: Final = re.compile(
     r"^_|(^|[_.])(\w*(seed|name|dir|path|workers|threads)s?|(job|run|uu|p)?id|tag|version|jobs?|run|time\w*|date|resumed?"
     r"|checkpoint|ckpt|log(ging)?|save|eval|report|tqdm|hub|rank|(host|node|proc|[cg]pu)s?|addr|port|token|key"
     r"|secret|password|[bf][fp]16|tf32|precision|cuda|backend|pin|prefetch|start_(epoch|step|iter))($|[_.])|devices?$",
     re.IGNORECASE,
 )
+"""Matches the names that are left out, mostly by a whole word between `_` or `.`: `log_every`, but not `logit_scale`.
+
+They are private names, labels, paths, times, seeds and credentials, and what concerns only logging, saving or the
+machine. That includes the precision, which scripts choose by GPU.
+"""
 _WORD: Final = re.compile(r"[A-Za-z_]{1,32}\d{0,2}[a-z_]{0,8}")
+"""Matches a choice such as `cosine` or `adamw_8bit`, but no path or date."""
 _MAX_SETTINGS: Final = 512
 _MAX_GROUPS: Final = 16
-"""A script may have a group for each parameter."""
+"""Only this many of an optimizer's groups count, because a script may have one for each parameter."""
 
 
 def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
-    """Return the numbers, flags and single words among the arguments, also from nested mappings and namespaces."""
+    """Return the numbers, flags and single words among the arguments, also from nested mappings and namespaces.
+
+    `{"optim": {"lr": 0.1}, "seed": 7, "data": "/mnt/a"}` gives `{"optim.lr": "0.1"}`.
+    """
     settings: dict[str, str] = {}
     for key, value in list(arguments.items())[:_MAX_SETTINGS]:
         name = f"{prefix}{key}"

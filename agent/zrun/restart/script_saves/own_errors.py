@@ -1,7 +1,9 @@
-"""Recognizes an error that the script has also raised after it had trained.
+"""Recognizes an error that is the script's own bug, although it looks like a failed resume.
 
-A restart may reach the same bug before its first step, as when the bug follows the training loop. Such an error says
-nothing against the resume option or the output folder, so zrun tries no other value and renames nothing.
+If a restarted script raises before its first step, zrun suspects the resume option that it has passed, or the existing
+output folder. It then tries another value, or renames the folder. But say that the bug follows the training loop.
+Attempt 1 trains and raises. Attempt 2 resumes, has no step left, and raises the same error before any step. So zrun
+records the errors that follow training, and does not blame the resume when one of them returns.
 
 The errors are kept in the *ledger*, the job's log of saves, which later attempts get as `entries`.
 """
@@ -20,17 +22,15 @@ RAISED: Final = "raised"
 
 
 def record(ledger: Ledger, error: BaseException, untracked: Callable[[], AbstractContextManager[None]]) -> None:
-    """Note the error in the ledger.
-
-    Wait for the write only while the storage answers, because the error is not reported yet.
-    """
+    """Note the error in the ledger. Within `untracked()`, zrun does not take the write for one of the script's."""
     digest = digest_of(error)
 
     def write() -> None:
         with untracked():
             ledger.append(RAISED, digest=digest)
 
-    # The script's error may be that no thread can be started.
+    # `post` waits for the write, but gives up if the storage stalls, which must not hold up the report of the error.
+    # RuntimeError means that no thread can be started, which may be the very reason why the script has failed.
     with suppress(RuntimeError), closing(StorageThread()) as storage:
         storage.post(write)
 
@@ -41,6 +41,6 @@ def is_recorded(entries: Sequence[Entry], error: BaseException) -> bool:
 
 
 def digest_of(error: BaseException) -> str:
-    """Identify the message and the calls. The text of a line stays the same when an edit moves it."""
+    """Hash the message and the traceback. It uses each line's text, because an edit may change the line's number."""
     calls = [(frame.name, frame.line) for frame in traceback.extract_tb(error.__traceback__)]
     return hashlib.sha256(ascii((traceback.format_exception_only(error), calls)).encode()).hexdigest()[:16]

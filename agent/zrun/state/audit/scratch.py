@@ -24,7 +24,7 @@ _MAY_NOT_RUN: Final = (
     *(ast.BoolOp, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
 )
 Fresh = frozenset[str]
-"""The expressions that have been overwritten on every path so far, such as `x` or `x[i]` for the attribute `x`."""
+"""The *places* that have been overwritten on every path so far: "x" for `self.x`, or "x[i]" for `self.x[i]`."""
 
 
 @lru_cache(maxsize=1024)
@@ -40,7 +40,8 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
         return False
 
     flow = _AttributeFlow(attribute, methods)
-    # `overrides[-1]` is a method's most derived version, the only one that is sure to run.
+    # Start from each method that outside code may call, with nothing overwritten yet. A method that the class calls
+    # itself is taken for a helper. Only calls in `overrides[-1]`, the most derived version, are sure to be made.
     called_by_class = {
         name for overrides in methods.values() for node in ast.walk(overrides[-1]) if (name := _called_method(node))
     }
@@ -69,6 +70,7 @@ def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
 
 
 def _own_attribute(node: ast.AST) -> str | None:
+    """Return "x" if the node is `self.x`, and otherwise None."""
     own = isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "self"
     return node.attr if own else None  # type: ignore[attr-defined]
 
@@ -99,6 +101,7 @@ class _AttributeFlow:
         self._returns: list[Fresh] = []
         """What was overwritten at each `return` of the current method."""
         self._results: dict[tuple[ast.AST, Fresh], Fresh] = {}
+        """Caches the results of `method`."""
         self.fresh_reads = self.stale_reads = 0
         self.in_place = False
         """Whether some write goes into the existing value, as `copy_`, `out=` and `[:] =` do."""
@@ -108,18 +111,18 @@ class _AttributeFlow:
         if method in self._running:
             return fresh
         if (method, fresh) not in self._results:
-            outer = (self._aliases, self._returns)
+            callers_state = (self._aliases, self._returns)
             self._aliases = {}
             self._returns = []
             self._running.append(method)
             at_end = self._each(ast.iter_child_nodes(method), fresh)
             self._results[method, fresh] = at_end.intersection(*self._returns)
             self._running.pop()
-            self._aliases, self._returns = outer
+            self._aliases, self._returns = callers_state
         return self._results[method, fresh]
 
     def _place(self, node: ast.AST) -> str | None:
-        """Name the attribute or the item of it that `node` stands for."""
+        """Return the place that `node` names, such as "x" for `self.x.data[:]`, or None if it is not the attribute."""
         if _own_attribute(node) == self._attribute:
             return self._attribute
         if isinstance(node, ast.Name):
@@ -152,6 +155,7 @@ class _AttributeFlow:
         return fresh
 
     def _compound(self, node: Any, fresh: Fresh) -> Fresh:
+        """Visit the parts of a node, in the order and on the paths in which they run."""
         if isinstance(node, ast.Assign):
             return self._assign(node, fresh)
         if isinstance(node, ast.Call):
@@ -177,6 +181,7 @@ class _AttributeFlow:
 
     def _assign(self, node: ast.Assign, fresh: Fresh) -> Fresh:
         first = node.targets[0]
+        # `noise = self.noise` reads no content, and only gives the attribute a second name.
         if len(node.targets) == 1 and isinstance(first, ast.Name) and self._place(node.value) == self._attribute:
             self._aliases[first.id] = self._attribute
             return fresh
@@ -193,6 +198,7 @@ class _AttributeFlow:
         return fresh
 
     def _call(self, node: ast.Call, fresh: Fresh) -> Fresh:
+        """Visit a call. It may overwrite a place, as in `self.x.copy_(y)` or `out=self.x`, or enter another method."""
         function = node.func
         written = None
         inputs: list[ast.AST] = [function, *node.args]
@@ -210,6 +216,7 @@ class _AttributeFlow:
             self.in_place = True
             return fresh | {written}
 
+        # For `self.helper()`, follow every version of that method, and keep what all of them have overwritten.
         called = self._methods.get(_called_method(node) or "", [])
         results = [self.method(method, fresh) for method in called]
         return frozenset.intersection(*results) if results else fresh

@@ -56,7 +56,10 @@ class Cursor:
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
         self.loaders = list(loaders)
         self.outcome = SeekOutcome(Quality.FAILED)
-        """The worst outcome of the last seek on any rank. DOUBTFUL means that the digests did not confirm it."""
+        """The worst outcome of the last seek on any rank.
+
+        FAILED means that no seek has reached the position. DOUBTFUL means that the digests did not confirm it.
+        """
         self._rank = current_rank()
         self._gather = gather
         self._guard = Guard("the data cursor", self._rank.warn)
@@ -69,6 +72,7 @@ class Cursor:
         """The stream has been seen not to repeat, so the next resume will not read it again either."""
 
         pairs = [(loader, _base_or_self(loader)) for loader in loaders]
+        # A loader that is not over a stream qualifies only if it restores itself, as a bare StatefulDataLoader does.
         is_wanted = all(is_stream(base) or (base is loader and has_state_dict(base)) for loader, base in pairs)
         self._patches = acquire(FEATURE) if pairs and is_wanted else None
         """The hooks. None if the cursor is not needed for these loaders, or is switched off."""
@@ -108,7 +112,11 @@ class Cursor:
         return cursor.follow(partial(original, loader))
 
     def _iterate_after_seek(self, loader: Any) -> Iterator[Any]:
-        """Begin the pass only at its first read, because Trainer creates its iterator before the seek."""
+        """Put off the pass until its first read, because Trainer creates its iterator before the seek.
+
+        As this is a generator, its body runs only at that read. Iterating the loader then enters `_iterate` again,
+        which finds no seek to come, and follows the pass.
+        """
         self.forget()
         yield from loader
 
@@ -124,7 +132,7 @@ class Cursor:
             self._patches.remove()
 
     def report_cost(self) -> None:
-        """Tell the resume point for how long a resume would read. Call after each read."""
+        """Report how long a resume would need to read the data again, for the job's status. Call after each read."""
         if self._cursors and self._rank.rank == 0 and not self._has_other_order:
             seconds = sum(cursor.resume_cost_s() for cursor in self._cursors)
             training_of(self._rank).protection.note_reread(seconds)
@@ -148,7 +156,7 @@ class Cursor:
         self._saved = []
 
     def restores_workers(self) -> bool:
-        """Return whether a seek would give all persistent workers what their streams had kept in them."""
+        """Return whether a seek will restore the streams' copies in all persistent loader workers."""
         pairs = zip(self._cursors, self._saved, strict=False)
         return bool(self._saved) and all(cursor.restores_workers(saved) for cursor, saved in pairs)
 
@@ -163,28 +171,29 @@ class Cursor:
         """
         # A pass has a track once it has begun. If a wrapper has begun one already, it is too late to seek.
         has_begun = any(cursor.track is not None for cursor in self._cursors)
-        pairs = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
+        cursors_with_state = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
         self._saved = []
         self.close()
 
-        outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in pairs if unread]
+        outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in cursors_with_state if unread]
         self._agree_on_outcome(outcomes)
 
         # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
         if not is_kept:
-            self._return_to_start(pairs, reset, reading)
+            self._return_to_start(cursors_with_state, reset, reading)
         elif self._patches is not None:
             # Accelerate calls set_epoch() when its pass begins, which could return the stream to its start.
             for loader in self.loaders:
                 dispatch.omit_set_epoch(loader, self._patches)
-        if unread and pairs:
+        if unread and cursors_with_state:
             self._report(unread, is_kept=is_kept)
         if not has_begun:
             self.begin_pass()
         return is_kept
 
     def _agree_on_outcome(self, outcomes: list[SeekOutcome]) -> None:
+        """Set `outcome` to the worst of all loaders on all ranks. No seek at all, or a failed gather, is FAILED."""
         self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
         if self._gather is not None:
             rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
@@ -227,7 +236,8 @@ class Cursor:
         # `is_followed` is false if a rank has no stream. That rank skips by index, and would miss the gather below.
         if not self.outcome.is_followed or position != COMPARED_BATCHES or position >= target:
             return False
-        # After a doubtful seek, the read is short, and it leaves a position to which later resumes can seek.
+        # A strict job never gives up. Nor does one that has rejected a doubtful seek: it did so because reading again
+        # is quick, and finishing that read leaves a position to which later resumes can seek.
         if self.outcome.quality != Quality.FAILED or self._rank.settings.strict:
             return False
 
@@ -253,7 +263,8 @@ class Cursor:
 def _base_or_self(loader: Any) -> Any:
     """Return the DataLoader inside any wrappers, unless the wrapper is a loader with a state of its own."""
     base = base_of(loader)
-    is_accelerates = getattr(loader, "__dict__", {}).get("base_dataloader") is base
-    if base is None or (has_state_dict(type(loader)) and not is_accelerates):
+    # Accelerate's wrapper always has a state_dict(), but the state is that of the loader inside it.
+    is_accelerate_wrapper = getattr(loader, "__dict__", {}).get("base_dataloader") is base
+    if base is None or (has_state_dict(type(loader)) and not is_accelerate_wrapper):
         return loader
     return base

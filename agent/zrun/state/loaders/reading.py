@@ -63,7 +63,7 @@ class EpochReader:
     1. `load_state_dict`, which only keeps the state, in `_restored`.
     2. `prepare`, which starts persistent workers as they were before the epoch.
     3. `begin_epoch`, which returns generators, samplers and datasets to the epoch's start, so that it shuffles as
-       before. If the workers' states after 97 batches were saved, it *plans* to send them when the pass skips there.
+       before. If the workers' states after 97 batches were saved, the workers will get them when the pass skips there.
     4. `seek`, which moves a stream past 97 batches if it can.
     5. `replay`, which skips or reads up to batch 100, and then gives the loader's own generators, samplers and
        datasets their state at the save.
@@ -77,6 +77,7 @@ class EpochReader:
     """
 
     _order_class = EpochOrder
+    """The class that saves and restores the samplers. A subclass may name another."""
 
     def __init__(
         self, guard: Guard, loader: Any, others: OtherLoaders | None = None, cursor: Cursor | None = None
@@ -103,13 +104,15 @@ class EpochReader:
         self._start: GeneratorRecord | None = None
         """The generators at the start of the epoch. None between two epochs."""
         self._recent: deque[GeneratorRecord] = deque(maxlen=_RECORDED_READS)
-        """The generators before each of the last reads."""
+        """The generators before each of the last reads, oldest first."""
         self._last_batch: list[tuple[Any, int]] | None = None
-        """The values in the last batch, with the versions of tensors."""
+        """The values in the last batch. Each tensor comes with its version counter, which shows an in-place change."""
         self._restored: SavedEpoch | None = None
         """The loaded state, until the resume has used or dropped it."""
         self._seeded = False
+        """The caller seeds each read, so workers whose generators were not saved need no warning."""
         self._reads = 0
+        """How many reads have been recorded, over all epochs."""
 
     @property
     def _has_workers(self) -> bool:
@@ -134,7 +137,7 @@ class EpochReader:
             self.cursor.begin_pass()
 
     def read(self, fetch: Callable[[], Any]) -> Any:
-        """Return the batch that `fetch` reads."""
+        """Record the generators and any changing attributes of the datasets, and return the batch from `fetch`."""
         record = None
         attributes = None
         if not self._guard.disabled:
@@ -162,6 +165,7 @@ class EpochReader:
         return batch
 
     def _report_missing(self) -> None:
+        """Report the state of datasets and workers that changes in training, but that a resume would not restore."""
         missing = self.datasets.missing
         for workers in self._workers:
             missing += [f"{name} in the loader's workers" for name in sorted(workers.changed_counters)]
@@ -179,7 +183,8 @@ class EpochReader:
             workers.end_epoch()
 
     def state_dict(self) -> dict[str, Any]:
-        of_others = {name: own_states(find_places(loader)) for name, loader in self._others.find(()).items()}
+        # `find(names)` returns all the other loaders, after creating any of the named ones that do not exist yet.
+        other_generators = {name: own_states(find_places(loader)) for name, loader in self._others.find(()).items()}
         datasets = self.datasets.state_dict()
         self._report_missing()
         return {
@@ -192,7 +197,7 @@ class EpochReader:
             "first_batches": self._first_batches.state_dict(),
             "workers": [workers.state_dict(_skipped_by_resume(self.batches)) for workers in self._workers],
             "others": self._others.state_dict([workers.loader for workers in self._workers]),
-            "own_of_others": {name: states for name, states in of_others.items() if states},
+            "own_of_others": {name: states for name, states in other_generators.items() if states},
             "streams": self.cursor.state_dict(_skipped_by_resume(self.batches), self.batches),
             "datasets": datasets,
         }
@@ -221,7 +226,10 @@ class EpochReader:
             self._restored.update({"batches": batches, "recent": [], "digest": None, "first_batches": None})
 
     def share_order(self) -> None:
-        """Restore the samplers and streams although other ranks have saved them: all ranks deal out one order."""
+        """Use the saved samplers and streams even if the world size has changed, which normally discards them.
+
+        Call this if the global order of the samples stays the same, and is only divided among other ranks.
+        """
         saved = self._restored
         if saved is None:
             return
@@ -237,12 +245,15 @@ class EpochReader:
         self._end_plans()
 
     def _end_plans(self) -> None:
+        """Cancel the hand-over of saved states to the loader's workers, which `begin_epoch` may have planned."""
         self.knows_workers = False
         for workers in self._workers:
             workers.end_plan()
 
     def prepare(self, epoch: int, *, seeded: bool = False) -> None:
-        """After a resume in `epoch`, before the global generators are restored: give the loaders their history.
+        """Restore the loaders' workers, datasets and own generators for a resume in `epoch`.
+
+        Call this before the global generators are restored.
 
         With `seeded`, each read is seeded, so that it is no loss if the workers' generators were not saved.
         """
@@ -257,9 +268,9 @@ class EpochReader:
             workers.restore(state, quietly=seeded, seeks=self.cursor.restores_workers())
         if "others" in saved:
             self._others.restore(saved["others"], quietly=seeded or "workers" not in saved)
-        of_others = saved.get("own_of_others", {})
-        for name, loader in self._others.find(list(of_others)).items():
-            set_own_states(find_places(loader), of_others.get(name, {}))
+        other_generators = saved.get("own_of_others", {})
+        for name, loader in self._others.find(list(other_generators)).items():
+            set_own_states(find_places(loader), other_generators.get(name, {}))
 
         if saved["start"] is None:  # between two epochs
             self.datasets.restore(saved.get("datasets"), "now")
@@ -272,6 +283,7 @@ class EpochReader:
         self._start = GeneratorRecord(self._places, saved["start"])
         self._return_to_start(saved)
         position = _skipped_by_resume(saved["batches"])
+        # `plan` returns whether the workers' states at that batch were saved. If so, a pass that skips there gets them.
         self.knows_workers = len(self._workers) == 1 and self._workers[0].plan(position)
 
     def _return_to_start(self, saved: SavedEpoch) -> None:
@@ -283,12 +295,15 @@ class EpochReader:
     def seek(self) -> None:
         """Pass over most of the trained batches of a stream. Call before the first read, then `replay`. Collective."""
         if (saved := self._restored) is not None:
+            # Leave the recorded reads, and one before them, to `replay`. After `move_to`, no read is recorded.
             unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):
                 self.batches = unread
 
     def _undo_seek(self, saved: SavedEpoch) -> None:
-        self.datasets.undo_changes(saved.get("datasets"))  # persistent workers got their copies in the first epoch
+        """Return to the start of the epoch after a failed seek, whose reads have advanced workers and generators."""
+        # Persistent workers copied the datasets in the first epoch, so restore them from datasets without any changes.
+        self.datasets.undo_changes(saved.get("datasets"))
         for workers, state in zip(self._workers, saved["workers"], strict=False):
             workers.restore(state, quietly=self._seeded)
             workers.begin_epoch()
@@ -338,6 +353,7 @@ class EpochReader:
         progress = RereadProgress(target, self.cursor.outcome.reason)
 
         while self.batches < target:
+            # Repeat the last reads from their records. For a target of 100, batch 99 gets `recent[-2]`.
             if (reads_left := target - self.batches) <= len(recent):
                 recent[-reads_left].apply(self._places)
                 self.datasets.catch_up(saved.get("datasets"), reads_left)
@@ -353,6 +369,7 @@ class EpochReader:
             may_skip = False
             progress.advance(self.batches)
 
+            # The cursor compares the epoch's first batches with those of the earlier attempt.
             if may_give_up and self.cursor.ends_reread(self._first_batches, self.batches, target):
                 self.batches = target
                 return True
@@ -373,6 +390,7 @@ class EpochReader:
             self.batches += unread
 
     def _check_replay(self, saved: SavedEpoch, *, has_given_up: bool) -> None:
+        """Report whether the replay has arrived at the batch that was last trained on."""
         # After an error, such as a peer's death in the seek, the reads have left no record to compare.
         if self._guard.disabled:
             return

@@ -1,7 +1,9 @@
 """Remembers that the disk of zrun's checkpoints has been full, until it has shown room again.
 
-The free space alone does not tell, because it shows no quota. So a rank whose write has failed reports that in the
-*ledger*, a record of events that all ranks and later attempts read. The tracker of the script's files keeps it.
+zrun takes no timed checkpoints meanwhile. The free space alone does not tell whether a write would succeed, because it
+ignores quotas. So a rank whose write has failed reports that in the *ledger*, a record of events that all ranks and
+later attempts read. The ledger belongs to the tracker of the script's files. Without a tracker, a rank knows only of
+its own failed writes.
 """
 
 from collections.abc import Sequence
@@ -30,7 +32,10 @@ class FullDisk:
         self._directory = directory
         self._tracker = hooks.current()
         self.report = _find_full_disk(self._tracker.entries) if self._tracker is not None else None
-        """The "attempt" that has found the disk full, and the bytes that were "free" then. None if there is room."""
+        """The newest report of a full disk, such as `{"attempt": 2, "free": 4096}`, or None if there is room.
+
+        "free" is in bytes. A report that was read from the ledger also has "reports", the number of reports so far.
+        """
 
     def record(self) -> None:
         free = file_system.free_bytes(Path(str(self._directory)))

@@ -1,7 +1,8 @@
 """Tells the agent how the script's own ranks have ended, and which signals the script has sent to them.
 
-Only a parent gets the exit status of a process, and nobody learns who has killed it. So each process of the script
-reports what it does to a rank, in the script's event file. A signal is reported before it is sent.
+A script may start ranks itself, as with `mp.spawn`, and may also kill them on purpose. The agent must tell that from a
+fault. But only a parent gets the exit status of a process, and nobody learns who has killed it. So each process of the
+script reports the exits that it collects, the signals that it is about to send, and the commands that it starts.
 """
 
 import os
@@ -26,6 +27,7 @@ _guard: Final = Guard("the report of the workers' exits", partial(patches.warn_o
 
 
 def hook_signals(hooks: Patches) -> None:
+    """Listen to Python's audit events for sending a signal and for starting a command."""
     hooks.listen(_guard.wrap(_on_audit_event))
 
 
@@ -47,9 +49,10 @@ def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-    """Report a signal, or else a new command, which could be `kill`."""
+    """Report a signal or a new command. Commands matter because one such as `pkill` may signal the ranks unseen."""
     if event in ("os.kill", "os.killpg"):
         pid, number = arguments
+        # A pid of 0 or less addresses a process group, or all processes.
         _report_signal(pid, number, is_for_many=event == "os.killpg" or pid <= 0)
     elif has_spawned_group() and not _is_rank(os.getpid()):
         _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))
@@ -66,7 +69,10 @@ def _report_signal(pid: int, number: int, *, is_for_many: bool) -> None:
 
 
 def _waits_for_command(event: str) -> bool:
-    """Whether the main thread stands still until the command that is starting has ended."""
+    """Whether the main thread blocks until the new command ends, as in `os.system` or `subprocess.run`.
+
+    The agent then keeps checking whether the command still runs, since it could kill a rank at any time until then.
+    """
     if threading.current_thread() is not threading.main_thread():
         return False
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001 - the current frame
@@ -75,10 +81,12 @@ def _waits_for_command(event: str) -> bool:
 
 
 def _is_rank(pid: int) -> bool:
+    """Whether the agent has admitted this process as a rank, which leaves a file named after its pid."""
     return admission_path(Path(env.get(env.SPOOL_DIR)), pid).exists()
 
 
 def _note(kind: RankEventKind, **fields: Any) -> None:
+    """Append an event to the script's event file. The script itself was started as the job's rank 0."""
     notes = RankEventWriter(Path(env.get(env.SPOOL_DIR), "rank-0.notes"), wake_path(Path(env.get(env.SHM_DIR))))
     notes.write(kind, **fields)
     notes.close()

@@ -48,8 +48,10 @@ def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyC
 
 def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> list[Path]:
     """Return the checkpoint directories among `deleted`. A resume may have changed `checkpoint.dir`."""
+    # Each of these files lies at DIRECTORY/CHECKPOINT/FILE, or at DIRECTORY/DRAFT/FILE.
     files = (path for path in deleted if path.name == MANIFEST or drafts.has_draft_name(path.parent))
     relative = (path.relative_to(folder.root) for path in files)
+    # Ignore what lies in zrun's own records (CONTROL, which is `.zrun`), or among the preserved files.
     in_use = (path for path in relative if {CONTROL, _PRESERVED}.isdisjoint(path.parts))
     return sorted({folder.root / path.parent.parent for path in in_use})
 

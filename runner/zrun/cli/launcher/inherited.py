@@ -47,9 +47,12 @@ def print_warnings(spec: Mapping[str, Any]) -> None:
 
 
 def print_python(spec: Mapping[str, Any]) -> None:
-    """Name the Python that the ranks take from the launching shell, unless `setup` or a program may choose another."""
-    holds_program = spec.get("once_per_node") and spec.get("launcher") == "exec"
-    if spec.get("active_python") and not spec.get("setup") and not holds_program:
+    """Say which Python the ranks use, if that is the shell's active one, as when pipx has installed zrun.
+
+    Say nothing if the job has setup commands or runs a program such as a shell script, since either may choose another.
+    """
+    runs_program = spec.get("once_per_node") and spec.get("launcher") == "exec"
+    if spec.get("active_python") and not spec.get("setup") and not runs_program:
         console.say(f"zrun: the ranks run with {spec['active_python']}")
 
 
@@ -104,6 +107,7 @@ def _in_a_container(environment: Mapping[str, str], system: Path) -> bool:
 
 
 def _check_launcher_variables(environment: Mapping[str, str]) -> Iterator[str]:
+    """Name the variables of other launchers, such as RANK, that this shell has and that the job will not get."""
     _, dropped = env.without_launchers(environment)
     names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
     if "SLURM_JOB_ID" in environment:  # Slurm sets them in every job, so they are nobody's settings
@@ -114,9 +118,10 @@ def _check_launcher_variables(environment: Mapping[str, str]) -> Iterator[str]:
 
 def _check_world_size(environment: Mapping[str, str], nodes: tuple[int, int], nproc: Any) -> Iterator[str]:
     """Warn if a variable such as WORLD_SIZE contradicts the job. `nodes` has its minimum and maximum."""
-    if not isinstance(nproc, int):
+    if not isinstance(nproc, int):  # such as "auto"
         return
-    if slurm_node_count := environment.get("SLURM_JOB_NUM_NODES"):  # one task per node says nothing of the ranks
+    # With one Slurm task per node, SLURM_NTASKS counts nodes and not ranks. So ignore Slurm's values of that size.
+    if slurm_node_count := environment.get("SLURM_JOB_NUM_NODES"):
         environment = {
             name: value
             for name, value in environment.items()

@@ -83,6 +83,7 @@ def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
         "node": node_entry.node,
         "state": state,
         "reason": reason,
+        # `shares` maps each node to the jobs that may use it.
         "jobs": sorted(job for job in cluster.shares.get(node_entry.node, ()) if job in cluster.live),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),

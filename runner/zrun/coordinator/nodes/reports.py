@@ -86,7 +86,7 @@ class EventSummary:
     origin_unknown: bool = False
     """Whether the started attempt has yet to say where it resumed. A script may load its state after warm-up steps."""
     alive: int = 0
-    """The newest attempt reported as started, with or without a step."""
+    """The newest attempt with an AttemptStarted event. Unlike `started`, this includes a script that has no steps."""
     running_since: dict[int, float] = field(default_factory=dict)
     """By attempt, the machine time since which all its nodes have run. ALIVE_S counts from there; not journaled."""
     verified: tuple[int, int] = (0, 0)
@@ -103,6 +103,7 @@ class EventSummary:
     script_saved: tuple[int, int] = (0, 0)
     """The attempt and step of the script's own newest checkpoint."""
     protection: ProtectionReported | None = None
+    """The newest report of how the job's training state is being saved."""
     save_failed: set[tuple[int, int, str]] = field(default_factory=set)
     """The attempt, step and error of each failed save."""
     pruned: set[tuple[int, int]] = field(default_factory=set)
@@ -237,7 +238,8 @@ def derive_events(
     # The attempt is 0 if the node has none of this job.
     if report.attempt:
         events += _saves(summary, report)
-        events += _protection(summary, report)  # before the risks: a refusal among them is the later news
+        # A risk may say that zrun has stopped saving. That supersedes the reported protection, so it must come later.
+        events += _protection(summary, report)
         events += _risks(summary, report)
         events += _bad_losses(summary, report)
         events += summary.new_findings(report.attempt, report.findings)
@@ -272,6 +274,7 @@ def _done_by_all(
     node_step = node_entry.completed_of(job, assignment.attempt)
     if node_step is None:
         return None
+    # The job is no further than this node, so if the node's step is journaled already, no scan can find news.
     if summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified:
         return None
     return table.completed(job, assignment.attempt, assignment.nodes)
@@ -403,12 +406,9 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
 def _progress(
     job: str, summary: EventSummary, report: JobReport, done: int, table: NodeTable, assignment: Assignment, now: float
 ) -> list[Event]:
-    """Return start and progress events.
-
-    `done` is the newest step completed by all ranks. It is passed in to avoid unpacking every row for each of a
-    thousand nodes that finish in turn.
-    """
+    """Return start and progress events. `done` is the newest step completed by all ranks."""
     events: list[Event] = []
+    # A start that was journaled without a resumed step is journaled again if the script loads its state later on.
     if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, done)):
         rows = table.rows(job, assignment.attempt, assignment.nodes) or {}
         started = _started(job, summary, [row for of_node in rows.values() for row in of_node], table, assignment, now)
@@ -501,9 +501,9 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
         if report.restore_s is not None:
             restores.append(report.restore_s)
 
-    first_step_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
+    since_restore_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
     has_all_restores = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
-    return max(restores) if has_all_restores else None, first_step_s
+    return max(restores) if has_all_restores else None, since_restore_s
 
 
 def _first_failure_age(node_entry: NodeEntry, report: JobReport) -> float | None:

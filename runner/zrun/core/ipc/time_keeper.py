@@ -106,6 +106,7 @@ class TimeKeeper:
             self.charge(self._phase_part, self._phase_mark)
             self._phase_mark = self.mark()
 
+        # UNKNOWN has the reads of data during which the device may still have been busy.
         reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]
         if self._device_wait:
             # The share refers to the step including its reads, but only time that no part has yet can be charged.

@@ -8,9 +8,8 @@ For example, both hosts have enqueued all_reduce #20, but rank 0's GPU has reach
 `resolve_waits` marks rank 0 as `inside` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
 device as stuck. detector.py calls the two in that order.
 
-`standings` has each rank's `GroupPosition` in each process group: the `sequence` number and `op` of the newest
-collective that its host has entered or, if `on_device`, that its device has reached. All collectives from `op_since` on
-had that same `op`. A rank is `blocked` if it waits for peers or for its device, and `over` if it is past its timeout.
+`standings` maps each rank to its *positions*, one for each process group. A position has the `sequence` number and `op`
+of the newest collective that the rank's host has entered or, if `on_device`, that its device has reached.
 """
 
 from collections import Counter, defaultdict
@@ -39,9 +38,9 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
 
     reached_by_all: dict[int, int] = {}  # by group, the newest collective that all members have reached
     for positions in reliable.values():
-        for standing in positions:
-            reached_by_all[standing.group] = min(
-                standing.sequence, reached_by_all.get(standing.group, standing.sequence)
+        for position in positions:
+            reached_by_all[position.group] = min(
+                position.sequence, reached_by_all.get(position.group, position.sequence)
             )
 
     for rank in stalled & reliable.keys():
@@ -56,9 +55,9 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
             for position in reliable[rank]
             if position not in ahead
         ]
-        others.sort(key=lambda standing: standing.on_device)
-        # The wait graph takes a rank's last position as its newest, so the collectives that it waits in come last.
-        reliable[rank] = others + [_inside_oldest(standing, reached_by_all[standing.group] + 1) for standing in ahead]
+        # A rank's last position counts as its newest. So the order is: the host's, the device's, and then its waits.
+        others.sort(key=lambda position: position.on_device)
+        reliable[rank] = others + [_inside_oldest(position, reached_by_all[position.group] + 1) for position in ahead]
     return reliable
 
 
@@ -84,6 +83,7 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     """
     if not any(observed.device_stalled for observed in live_ranks):
         return None
+    # `recorded` says that zrun records the rank's collectives at all.
     if not all(observed.standings and observed.recorded for observed in live_ranks):
         return None
     if mismatch := _find_mismatch(live_ranks):
@@ -92,16 +92,17 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     # Follow the waits across the groups. The cause's `culprits` are the ranks at which they end.
     cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
     awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
-    free = [observed for observed in live_ranks if not observed.blocked]
-    if cause is not None and (absent := [observed for observed in awaited if not observed.blocked]):
-        return Diagnosis.among(live_ranks, cause.kind, absent, cause.because)
+    # A rank is `blocked` if it waits for peers or for its device. An awaited rank that does neither is to blame.
+    unblocked = [observed for observed in live_ranks if not observed.blocked]
+    if cause is not None and (culprits := [observed for observed in awaited if not observed.blocked]):
+        return Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
 
-    if free:  # the stalled devices may wait for these ranks in a send or receive, which no position shows
+    if unblocked:  # the stalled devices may wait for these ranks in a send or receive, which no position shows
         stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
         reason = f"the device of {stalled_ranks} is stalled, and others are not"
-        # Idle ranks stand still whatever the devices do.
-        if all(observed.over and observed.row.cpu < IDLE_CPU for observed in free):
-            return Diagnosis.among(live_ranks, "behind", free, [reason])
+        # Blame them only if all are past their timeout (`over`) and use no CPU. Otherwise they may still be working.
+        if all(observed.over and observed.row.cpu < IDLE_CPU for observed in unblocked):
+            return Diagnosis.among(live_ranks, "behind", unblocked, [reason])
         return Diagnosis.among(live_ranks, "inconclusive", live_ranks, [reason])
 
     if cause is None:
@@ -119,17 +120,18 @@ def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
     """
     groups: dict[int, dict[int, GroupPosition]] = defaultdict(dict)
     for rank, positions in standings.items():
-        for standing in positions:
-            if standing.on_device and standing.op not in POINT_TO_POINT:
-                groups[standing.group][rank] = standing
+        for position in positions:
+            if position.on_device and position.op not in POINT_TO_POINT:
+                groups[position.group][rank] = position
 
     for members in groups.values():
-        slowest = min(standing.sequence for standing in members.values())
+        slowest = min(position.sequence for position in members.values())
+        # Move each device back to that collective. Leave out those whose operation there is no longer known.
         at_slowest = {
             rank: position.back_to(slowest) for rank, position in members.items() if position.op_since <= slowest
         }
         # A size of 0 is unknown, and must not count as a difference.
-        known_size = max((standing.bytes for standing in at_slowest.values()), default=0)
+        known_size = max((position.bytes for position in at_slowest.values()), default=0)
         at_slowest = {
             rank: replace(position, bytes=position.bytes or known_size) for rank, position in at_slowest.items()
         }
@@ -147,10 +149,10 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
 
     group = positions[cause.culprits[0]].group
     group_size = sum(
-        standing.group == group and standing.on_device for observed in live_ranks for standing in observed.standings
+        position.group == group and position.on_device for observed in live_ranks for position in observed.standings
     )
-    [(usual_op, usual_count)] = Counter(standing.op for standing in positions.values()).most_common(1)
-    deviating_ranks = {rank for rank, standing in positions.items() if standing.op != usual_op}
+    [(usual_op, usual_count)] = Counter(position.op for position in positions.values()).most_common(1)
+    deviating_ranks = {rank for rank, position in positions.items() if position.op != usual_op}
     blamed_ranks = deviating_ranks if deviating_ranks and 2 * usual_count > group_size else positions.keys()
     culprits = [observed for observed in live_ranks if observed.rank in blamed_ranks]
     diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, cause.because)

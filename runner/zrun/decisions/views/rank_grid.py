@@ -1,5 +1,6 @@
 """Encodes all ranks compactly for the dashboard: one byte of state and one of wait share each.
 
+The *wait share* is the fraction of its time that a rank spends in collectives.
 Works directly on packed rows (core/ipc/rows.py). 10,000 ranks take 27 kB and about a millisecond.
 """
 

@@ -28,11 +28,11 @@ from zrun.launch.supervisor.process import Child, children_of
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
 
 SHORT_S: Final = 5.0
-"""An exit within this time of the start counts as a failed start."""
+"""A child that exits within this time of its start has had a *short life*. So has one that crashes early on."""
 NEVER_CAME_UP: Final = 5
-"""Give up after this many failed starts of a program that never came up."""
+"""Give up after this many short lives in a row, if the child has never started properly."""
 _MAX_SHORT_LIVES: Final = crash_loop.LIMIT
-"""The same limit for a program that did come up."""
+"""The higher limit for a child that has started properly before."""
 AGENT_LEAVES_S: Final = 10.0
 """How long the agent gets to exit at the end, and how long it is not restarted after a deliberate exit."""
 LOCK_S: Final = 3.0
@@ -98,14 +98,7 @@ class Supervision(ABC, Generic[C]):
     exited, or when a child cannot be kept running. Meanwhile it restores a deleted run directory, and has the job save
     before Slurm's time limit. A subclass says how children start and end.
 
-    Unless the job is final, it gives up and sets `failed` in these cases:
-
-        `_died`   a child that has never come up has had NEVER_CAME_UP short lives in a row
-        `_died`   a child that had come up has had _MAX_SHORT_LIVES of them
-        `_over`   the agent's wrapper has exited with GAVE_UP, and AGENT_LEAVES_S have passed
-        `_over`   the journal was deleted, and no coordinator is left to restore it
-
-    The first two do not apply to the coordinator while ranks may be training.
+    Each child has a `pid`, which is 0 while it is not running, and `not_before`, the earliest time for its next start.
     """
 
     def __init__(self, folder: RunFolder, coordinator: C, agent: C, port: int) -> None:
@@ -115,12 +108,13 @@ class Supervision(ABC, Generic[C]):
         self.children = (coordinator, agent)
         self.port = port
         self.locks: list[int] = []
+        """The open descriptors that hold supervisor.lock."""
         self.ends_coordinator = signal.SIGTERM
         """The signal that makes the coordinator exit."""
         self.came_up: set[str] = set()
         """The names of the children that have started properly at least once."""
         self.hurry = False
-        """The viewer has the verdict, so the coordinator need not wait for it."""
+        """The viewer has received the verdict, so the coordinator need not stay up to deliver it."""
 
         self.failed = ""
         """Why the supervision has given up, if it has."""
@@ -132,6 +126,7 @@ class Supervision(ABC, Generic[C]):
         self._files = LaunchFiles(folder)
         self._deletion = deleted_files.DeletionWatch(folder.root)
         self._restored = False
+        """The run directory was deleted, and has been created again."""
         self._time_limit = TimeLimitWatch(folder, self.log)
         # A pipe: a write to `_wake` interrupts `wait`, which watches `_woken`.
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -185,18 +180,15 @@ class Supervision(ABC, Generic[C]):
         return over and not self.folder.resume_request.exists()
 
     def _died(self, child: C, code: int | None, now: float) -> None:
-        """Record a child's exit and schedule its restart. Give up if it has died too often in a row.
-
-        A coordinator has *come up* once it has published its address, and an agent once it has lived for SHORT_S or
-        exited with 0. `restarts.streak` counts the child's short lives in a row. Behind srun or ssh, the agent has a
-        wrapper that restarts it, and that exits with GAVE_UP at its own limit.
-        """
+        """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
+        # A coordinator has come up if it published its address, and an agent if it lived for a while or ended well.
         if child is self.coordinator:
             self._learn_port(child)
         elif now - child.born >= SHORT_S or code == 0:
             self.came_up.add(child.name)
 
         child.died(code, short_s=SHORT_S, now=now)
+        # Behind srun or ssh, a wrapper restarts the agent, and exits with GAVE_UP once it has done so too often.
         if child is self.agent and code in (0, crash_loop.GAVE_UP):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
@@ -217,12 +209,13 @@ class Supervision(ABC, Generic[C]):
     def _may_be_training(self) -> bool:
         """Whether ranks may be running, which the supervisor must not give up on.
 
-        A local attempt has a folder in shared memory while it runs. Ranks behind srun or ssh cannot be seen.
+        A local attempt has a folder in shared memory while it runs. Remote ranks cannot be seen, so they are assumed to
+        run for as long as the command that started their agents has child processes.
         """
         if not self.agent.pid:
             return False
         run_backend = backend.read(self.folder)
-        if run_backend.agents or run_backend.hosts:
+        if run_backend.agents or run_backend.hosts:  # the agents are started through srun, or over ssh
             return bool(children_of(self.agent.pid))
         return any(SHM.glob(f"zrun-{self.folder.job}-*"))
 

@@ -1,7 +1,11 @@
-"""Views the values that have a position: generators, iterators and open files.
+"""Describes the script's generators, iterators and open files, so that their positions can be saved and restored.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+Each function returns a `View(kind, shape, content)`. The *shape* must be equal in the saved value and the live one.
+The *content* is what may differ, which here is mostly the position. `items` and `members` are the values inside, which
+are viewed in turn. For example, `enumerate(batches)` after 5 batches has the shape "enumerate", the content 5, and the
+iterator over `batches` as its only item.
+
+An exhausted iterator has the shape ENDED. UnseenError says that a value cannot be saved.
 """
 
 import gc
@@ -27,18 +31,19 @@ def view_generator(value: Any) -> View:
     if value.gi_running:
         raise UnseenError("a generator that is running")
 
+    # Of a progress bar's generator, keep only the bar itself, and not locals such as the time of the last refresh.
     if frames.module_of(frame).partition(".")[0] in {"tqdm", "rich"}:
         variables = {name: variable for name, variable in frames.variables_of(frame).items() if name == "self"}
     else:
         variables = frames.live_variables_of(frame)
     # The iterator of a `for` loop is in no variable, so only the garbage collector shows it.
-    named = set(map(id, frames.variables_of(frame).values()))
-    hidden = [
+    variable_ids = set(map(id, frames.variables_of(frame).values()))
+    loop_iterators = [
         referent
         for referent in gc.get_referents(value)
-        if hasattr(type(referent), "__next__") and id(referent) not in named
+        if hasattr(type(referent), "__next__") and id(referent) not in variable_ids
     ]
-    return View(Kind.GENERATOR, value.__qualname__, frame.f_lasti, items=hidden, members=variables)
+    return View(Kind.GENERATOR, value.__qualname__, frame.f_lasti, items=loop_iterators, members=variables)
 
 
 def view_pass(value: Any) -> View:
@@ -56,13 +61,16 @@ def view_iterator(value: Any) -> View:
         left = operator.length_hint(value)
         if not left:
             return View(Kind.ITERATOR, ENDED)
+        # `__reduce__` gives `(iter, (sequence,), index)`. The position is saved as the number of elements left.
         return View(Kind.ITERATOR, "sequence", left, items=value.__reduce__()[1])
 
     if kind is RANGE_ITERATOR:
+        # The position is saved as the remaining range: `range(10)` after 3 elements gives [3, 10, 1].
         _, (numbers,), start = value.__reduce__()
         left = numbers[start:]
         return View(Kind.ITERATOR, "range", [left.start, left.stop, left.step]) if left else View(Kind.ITERATOR, ENDED)
     if kind is itertools.count:
+        # The repr has the next number and any step, as in `count(7, 2)`. Only integers are supported.
         arguments = repr(value).removeprefix("count(").removesuffix(")").split(",")
         if all(argument.strip(" -").isdigit() for argument in arguments):
             return View(Kind.ITERATOR, "count", [int(argument) for argument in arguments])
@@ -71,11 +79,16 @@ def view_iterator(value: Any) -> View:
         inner, index = value.__reduce__()[1]
         return View(Kind.ITERATOR, "enumerate", index, items=[inner])
     if kind in {zip, map}:
+        # These have no position of their own. Their items are the inner iterators, and the function of a map.
         return View(Kind.ITERATOR, kind.__name__, items=value.__reduce__()[1])
     raise UnseenError(f"a {kind.__module__}.{kind.__name__}, whose position cannot be restored")
 
 
 def view_file(value: Any) -> View:
+    """View a file. A resume opens a LOG again for appending, and returns an INPUT to its offset.
+
+    It cannot recreate a FIXED one, such as a buffer in memory or `<stdout>`, and only checks that the shape is equal.
+    """
     if value.closed:
         return View(Kind.CLOSED)
     if isinstance(value, (io.StringIO, io.BytesIO)):
@@ -86,11 +99,11 @@ def view_file(value: Any) -> View:
         return View(Kind.FIXED, "stream")
     is_for_writing = value.writable() and "r" not in str(getattr(value, "mode", ""))
     if is_for_writing or not value.readable():
-        # The shape is what follows "a" in the mode with which a resume opens the file again.
-        mode = "+" if value.readable() else ""
+        # A resume opens the file with "a" plus this suffix, so a file that was opened with "wb" gets "ab".
+        mode_suffix = "+" if value.readable() else ""
         if not isinstance(value, io.TextIOBase):
-            mode += "b"
-        return View(Kind.LOG, mode, name)
+            mode_suffix += "b"
+        return View(Kind.LOG, mode_suffix, name)
     try:
         return View(Kind.INPUT, name, value.tell())
     except OSError:

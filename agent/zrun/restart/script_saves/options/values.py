@@ -26,11 +26,16 @@ _ON_BY_OFF: Final = {"false": "true", "no": "yes", "n": "y", "off": "on"}
 _ON: Final = ("1", *_ON_BY_OFF.values())
 _OFF: Final = ("0", *_ON_BY_OFF)
 _ZERO_OR_ONE: Final = re.compile(r"\b0\b.*\b1\b|\b1\b.*\b0\b|whether")
+"""Matches the help of an integer switch, such as "1 to resume, 0 to start over" or "whether to resume"."""
 _QUOTED_KEYWORD: Final = re.compile(r"""["'`](auto|latest|last)["'`]""")
 
 
 def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder: bool = False) -> list[list[str]]:
-    """Return what may follow the option on a command line, the most likely first."""
+    """Return the values to try after the option, the most likely first. Each is a list of command-line words.
+
+    So `[["out/step-20"], ["latest"]]` is two tries, `[[]]` is the option alone, and `[]` means that there is no guess.
+    With `wants_folder`, the checkpoint's folder is tried first.
+    """
     name = name_of(action)
     help_text = help_of(action)
     if action.nargs == 0:
@@ -45,7 +50,10 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
     if _placeholder(action) == "{step}":
         counts_steps = re.search(r"step|iter", f"{name} {help_text}")
         return [[str(checkpoint.number)]] if counts_steps and checkpoint.number is not None else []
+
+    # The help may quote a special value, as in "a path, or 'latest'".
     keywords = _QUOTED_KEYWORD.findall(help_text)[:1]
+    # `default=False` suggests a switch, but scripts also use it for "no path". If a path is possible, it comes first.
     may_be_switch = isinstance(action.default, bool) and not keywords
     takes_path = action.type in (None, str, Path) or "path" in help_text
     if action.type is bool or (may_be_switch and not takes_path):
@@ -83,6 +91,7 @@ def _switch_on(action: argparse.Action) -> str | None:
     if action.type is int:
         is_count = re.search(r"step|iter|epoch", f"{name_of(action)} {help_of(action)}")
         return "1" if default == "0" and not is_count and _ZERO_OR_ONE.search(help_of(action)) else None
+    # A default such as "no" or "False" gives "yes" or "True", unless the help quotes a value such as 'latest'.
     if isinstance(action.default, str) and default in _ON_BY_OFF and not _QUOTED_KEYWORD.search(help_of(action)):
         word = _ON_BY_OFF[default]
         return word.capitalize() if action.default.istitle() else word

@@ -55,12 +55,14 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
 
 
 def awaits_next_strike(job: Job, incident: Incident) -> bool:
-    """Return whether a retry can lead to a quarantine, although the failure looks hopeless by the usual rules.
+    """Return whether to retry the job, so that a sample that has raised can collect its next strike.
 
-    Two bad samples raise the same error. That other samples were read is what tells them from a broken dataset.
+    An error that repeats normally counts as a bug, but two bad samples raise the same error too. So the job is retried
+    if other samples were readable, which shows that the dataset is not broken as a whole. Without that evidence, it is
+    retried only if a single sample has raised, and with another error than the previous failure's.
     """
     suspects = _find_suspects(job, incident)
-    # These are the signatures of this failure and of the previous one.
+    # `same_as` is a failure's signature. `job.spent`, the record of earlier restarts, has that of the previous failure.
     is_new_error = incident.verdict is not None and incident.verdict.same_as != job.spent.same_as
     others_were_read = any(suspect.sample.spare is not None for suspect in suspects)
     return others_were_read or (is_new_error and len(suspects) == 1)
@@ -123,6 +125,7 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     nothing_is_readable = spent.poison_frame == frame_of(job, cause) and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []
+    # The latest quarantine consists of the entries that the attempt before it did not have yet.
     older_entries = next(
         (attempt.quarantined for attempt in job.attempts if attempt.number == spent.poison_attempt), ()
     )
