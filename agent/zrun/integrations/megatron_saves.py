@@ -147,9 +147,13 @@ def _regular_iteration(root: str, step: int) -> int:
     extras = extra_saves_of(current_rank())
     folder = _folder_of(root, step)
     facts = extras.facts_of(folder)
-    # `facts` outlasts its save. A folder that exists but is no longer among the extras has been written anew.
-    is_extra = facts is not None and (folder in extras or not Path(folder).exists())
-    return int(facts.get("regular", 0)) if facts is not None and is_extra else step
+    if facts is None:  # zrun has never saved this step
+        return step
+
+    # The facts outlast a deleted extra save. If its folder exists again, Megatron has since made a regular save there.
+    if folder not in extras and Path(folder).exists():
+        return step
+    return int(facts.get("regular", 0))
 
 
 def install_checkpoints(patches: Patches, _rank: RankContext) -> None:

@@ -31,7 +31,7 @@ class SetupMarkers:
         self._setup_done = node_dir / "setup.done"
         self._environment_file = node_dir / "setup-environment.json"
         self._environment = SetupEnvironment()
-        self._text: str | None = None
+        self._succeeded_commands: str | None = None
         """The setup commands that have succeeded and left `_environment`, or None if none are known to have."""
         self._resources_done = node_dir / "resources.done"
 
@@ -40,7 +40,7 @@ class SetupMarkers:
 
         If an earlier agent has run them, this also loads the environment that they left.
         """
-        if spec.setup is None or spec.setup == self._text:
+        if spec.setup is None or spec.setup == self._succeeded_commands:
             return False
         try:
             if read_own(self._setup_done) != _digest(spec.setup):
@@ -52,12 +52,12 @@ class SetupMarkers:
         return False
 
     def remember(self, text: str, environment: SetupEnvironment) -> None:
-        self._text = text
+        self._succeeded_commands = text
         self._environment = environment
 
     def environment_of(self, spec: JobSpec) -> SetupEnvironment:
         """Return what the job's current setup commands have left, if they have succeeded."""
-        return self._environment if spec.setup == self._text else SetupEnvironment()
+        return self._environment if spec.setup == self._succeeded_commands else SetupEnvironment()
 
     def setup_succeeded(self, text: str) -> None:
         """Write the remembered environment and the marker. If that fails, a restarted agent runs the commands again."""

@@ -15,7 +15,7 @@ RESAMPLE_S: Final = 5.0
 FRESH_S: Final = 15.0
 """Older samples are ignored."""
 _SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
-_AWAITS_UNSEEN: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
+_JOINS_THREADS_AT_EXIT: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
 """Matches a dump of only the main thread, which is joining the other threads at exit. One of those may be saving."""
 _AT_WORK: Final = re.compile(
     _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
@@ -41,7 +41,9 @@ def works(stack: str) -> bool:
 
 def saving_ranks(stacks: Mapping[int, str]) -> frozenset[int]:
     """Return the ranks in which any thread is, or may be, in the code that writes a checkpoint."""
-    return frozenset(rank for rank, stack in stacks.items() if _SAVES.search(stack) or _AWAITS_UNSEEN.match(stack))
+    return frozenset(
+        rank for rank, stack in stacks.items() if _SAVES.search(stack) or _JOINS_THREADS_AT_EXIT.match(stack)
+    )
 
 
 def computes(stack: str) -> bool:
@@ -60,8 +62,8 @@ class _Sample:
     place: tuple[int, int, int]
     """The rank's counters of progress when the stack was taken. See `place_of`."""
     at: float
-    works: bool
-    computes: bool
+    is_busy: bool
+    is_busy_if_using_cpu: bool
     stack: str
 
 
@@ -113,7 +115,7 @@ class StackActivity:
         sample = self._samples.get(heartbeat.rank)
         if sample is None or sample.place != place_of(heartbeat) or now - sample.at >= FRESH_S:
             return False
-        return sample.works or (sample.computes and cpu >= _IDLE_CPU)
+        return sample.is_busy or (sample.is_busy_if_using_cpu and cpu >= _IDLE_CPU)
 
 
 def place_of(heartbeat: HeartbeatState) -> tuple[int, int, int]:

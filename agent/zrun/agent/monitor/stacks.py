@@ -149,7 +149,7 @@ async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[
         taken.in_meeting.add(worker.rank)
     # The flag misses a read by a prefetching thread, so also look for the method in which a DataLoader waits.
     if Flag.IN_LOADER in worker.flags or "_try_get_data" in stack:
-        taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _spied_stack, rank_pids)
+        taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _py_spy_stack, rank_pids)
 
 
 async def stack_of(target: DumpTarget) -> str:
@@ -164,7 +164,7 @@ async def stack_of(target: DumpTarget) -> str:
     if stat is None or not stat.alive:
         return ""
 
-    if _is_gil_blocked(target.worker) and (text := await _spied_stack(target.worker.pid)):
+    if _is_gil_blocked(target.worker) and (text := await _py_spy_stack(target.worker.pid)):
         return text  # a signal could interrupt the blocking call
     # A stopped process, in state T or t, cannot answer a signal. DUMP_READY says that the handlers are installed.
     if stat.state not in ("T", "t") and Flag.DUMP_READY in target.worker.flags:
@@ -173,7 +173,7 @@ async def stack_of(target: DumpTarget) -> str:
             return text
     if (report := target.worker.fatal_error) is not None:  # the rank is exiting and has reported its traceback
         return str(report.get("traceback") or "")
-    return await _spy(target.worker.pid)
+    return await _py_spy_stack_or_error(target.worker.pid)
 
 
 def _is_gil_blocked(worker: WorkerRecord) -> bool:
@@ -211,13 +211,13 @@ def _dump_timeout_s(worker: WorkerRecord) -> float:
     return LEAVING_S if worker.fatal_error is not None else ANSWER_S
 
 
-async def _spied_stack(pid: int) -> str:
+async def _py_spy_stack(pid: int) -> str:
     """Return an empty string if py-spy is missing or fails."""
-    text = await _spy(pid)
+    text = await _py_spy_stack_or_error(pid)
     return "" if text.startswith("py-spy:") else text
 
 
-async def _spy(pid: int) -> str:
+async def _py_spy_stack_or_error(pid: int) -> str:
     """Return py-spy's dump, or its error after the prefix "py-spy:", or "" if it is not installed."""
     beside_python = Path(sys.executable).parent / "py-spy"
     program = str(beside_python) if beside_python.exists() else shutil.which("py-spy")

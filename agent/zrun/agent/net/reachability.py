@@ -73,7 +73,12 @@ class Reachability:
         """Open the peer ports. The local address of the first coordinator connection is advertised to peers."""
         if self.address:
             return
-        for tries_left in reversed(range(0 if self._alone else PORT_TRIES)):
+        if not self._alone:
+            await self._open_ports(address)
+        self.address = address
+
+    async def _open_ports(self, address: str) -> None:
+        for tries_left in reversed(range(PORT_TRIES)):
             try:
                 await self.port.open(address)
                 await self.memory.open(address, self.port.port)
@@ -82,7 +87,6 @@ class Reachability:
                 self.port.close()
                 if not tries_left:
                     self._log.warning("cannot open peer port", address=address, error=str(error))
-        self.address = address
 
     @property
     def beat_s(self) -> float | None:

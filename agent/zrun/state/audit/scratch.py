@@ -48,7 +48,7 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
     entry_points = methods.keys() - (called_by_class - _CALLED_FROM_OUTSIDE)
     for name in entry_points:  # the other methods are followed from their callers
         for method in methods[name]:
-            flow.method(method, frozenset())
+            flow.visit_method(method, frozenset())
     return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place)
 
 
@@ -101,12 +101,12 @@ class _AttributeFlow:
         self._returns: list[Fresh] = []
         """What was overwritten at each `return` of the current method."""
         self._results: dict[tuple[ast.AST, Fresh], Fresh] = {}
-        """Caches the results of `method`."""
+        """Caches the results of `visit_method`."""
         self.fresh_reads = self.stale_reads = 0
         self.in_place = False
         """Whether some write goes into the existing value, as `copy_`, `out=` and `[:] =` do."""
 
-    def method(self, method: ast.AST, fresh: Fresh) -> Fresh:
+    def visit_method(self, method: ast.AST, fresh: Fresh) -> Fresh:
         """Follow one method, and return what is overwritten at all its exits."""
         if method in self._running:
             return fresh
@@ -115,7 +115,7 @@ class _AttributeFlow:
             self._aliases = {}
             self._returns = []
             self._running.append(method)
-            at_end = self._each(ast.iter_child_nodes(method), fresh)
+            at_end = self._visit_all(ast.iter_child_nodes(method), fresh)
             self._results[method, fresh] = at_end.intersection(*self._returns)
             self._running.pop()
             self._aliases, self._returns = callers_state
@@ -133,38 +133,42 @@ class _AttributeFlow:
             return whole if _is_everything(node.slice) else f"{whole}[{ast.unparse(node.slice)}]"
         return None
 
-    def _each(self, nodes: Iterable[ast.AST], fresh: Fresh) -> Fresh:
+    def _visit_all(self, nodes: Iterable[ast.AST], fresh: Fresh) -> Fresh:
         for node in nodes:
             fresh = self._visit(node, fresh)
         return fresh
 
     def _visit(self, node: Any, fresh: Fresh) -> Fresh:
+        """Count the node if it reads the attribute, and otherwise look inside it."""
         if place := self._place(node):
-            covered = any(place == written or place.startswith(f"{written}[") for written in fresh)
-            self.fresh_reads += covered
-            self.stale_reads += not covered
+            # Overwriting "x" has also overwritten "x[i]".
+            if any(place == written or place.startswith(f"{written}[") for written in fresh):
+                self.fresh_reads += 1
+            else:
+                self.stale_reads += 1
         elif isinstance(node, ast.Attribute) and node.attr in _METADATA and self._place(node.value):
             pass  # `self.noise.shape` does not read the content
         elif self._attribute in (getattr(node, "attr", None), getattr(node, "value", None)):
             self.stale_reads += 1  # `other.noise`, or the string in getattr(self, "noise")
         elif isinstance(node, ast.Compare) and ast.unparse(node).endswith((" is None", " is not None")):
             # `self.noise is None` does not read the content either.
-            fresh = fresh if self._place(node.left) else self._each(ast.iter_child_nodes(node), fresh)
+            if not self._place(node.left):
+                fresh = self._visit_all(ast.iter_child_nodes(node), fresh)
         else:
-            fresh = self._compound(node, fresh)
+            fresh = self._visit_compound(node, fresh)
         return fresh
 
-    def _compound(self, node: Any, fresh: Fresh) -> Fresh:
+    def _visit_compound(self, node: Any, fresh: Fresh) -> Fresh:
         """Visit the parts of a node, in the order and on the paths in which they run."""
         if isinstance(node, ast.Assign):
-            return self._assign(node, fresh)
+            return self._visit_assign(node, fresh)
         if isinstance(node, ast.Call):
-            return self._call(node, fresh)
+            return self._visit_call(node, fresh)
 
         if isinstance(node, _BRANCHES):
             fresh = self._visit(node.test, fresh)
             if_true, if_false = (
-                self._each(branch if isinstance(branch, list) else [branch], fresh)
+                self._visit_all(branch if isinstance(branch, list) else [branch], fresh)
                 for branch in (node.body, node.orelse)
             )
             return if_true & if_false
@@ -172,14 +176,14 @@ class _AttributeFlow:
             # Its reads count, but later code cannot rely on its writes.
             for _, part in ast.iter_fields(node):
                 parts = part if isinstance(part, list) else [part]
-                self._each([child for child in parts if isinstance(child, ast.AST)], fresh)
+                self._visit_all([child for child in parts if isinstance(child, ast.AST)], fresh)
             return fresh
-        fresh = self._each(ast.iter_child_nodes(node), fresh)
+        fresh = self._visit_all(ast.iter_child_nodes(node), fresh)
         if isinstance(node, ast.Return):
             self._returns.append(fresh)
         return fresh
 
-    def _assign(self, node: ast.Assign, fresh: Fresh) -> Fresh:
+    def _visit_assign(self, node: ast.Assign, fresh: Fresh) -> Fresh:
         first = node.targets[0]
         # `noise = self.noise` reads no content, and only gives the attribute a second name.
         if len(node.targets) == 1 and isinstance(first, ast.Name) and self._place(node.value) == self._attribute:
@@ -189,34 +193,37 @@ class _AttributeFlow:
         fresh = self._visit(node.value, fresh)
         for target in node.targets:
             if isinstance(target, ast.Name):
-                self.stale_reads += target.id in self._aliases  # which object it names now depends on the path
+                if target.id in self._aliases:
+                    self.stale_reads += 1  # an alias that is assigned again can no longer be followed
             elif place := self._place(target):
-                self.in_place |= isinstance(target, ast.Subscript) and _is_everything(target.slice)
+                if isinstance(target, ast.Subscript) and _is_everything(target.slice):
+                    self.in_place = True
                 fresh |= {place}
             else:
                 fresh = self._visit(target, fresh)
         return fresh
 
-    def _call(self, node: ast.Call, fresh: Fresh) -> Fresh:
+    def _visit_call(self, node: ast.Call, fresh: Fresh) -> Fresh:
         """Visit a call. It may overwrite a place, as in `self.x.copy_(y)` or `out=self.x`, or enter another method."""
         function = node.func
         written = None
         inputs: list[ast.AST] = [function, *node.args]
         if isinstance(function, ast.Attribute) and function.attr in _OVERWRITES:
             written = self._place(function.value)
-            inputs = inputs[1:] if written else inputs
+            if written:
+                inputs = list(node.args)  # the `self.x` in `self.x.copy_(y)` is not a read
         for keyword in node.keywords:
             if keyword.arg == "out" and (place := self._place(keyword.value)):
                 written = place
             else:
                 inputs.append(keyword.value)
 
-        fresh = self._each(inputs, fresh)
+        fresh = self._visit_all(inputs, fresh)
         if written:
             self.in_place = True
             return fresh | {written}
 
         # For `self.helper()`, follow every version of that method, and keep what all of them have overwritten.
         called = self._methods.get(_called_method(node) or "", [])
-        results = [self.method(method, fresh) for method in called]
+        results = [self.visit_method(method, fresh) for method in called]
         return frozenset.intersection(*results) if results else fresh

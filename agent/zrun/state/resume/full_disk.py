@@ -48,9 +48,11 @@ class FullDisk:
         if self._tracker is not None and self._tracker.ledger.is_written:
             with suppress(OSError):
                 self.report = _find_full_disk(self._tracker.ledger.read())
-        if self.report is None or not space.measure_after(checkpoint_bytes, self._directory).fits(copies):
+        if self.report is None:
             return
-        if self._may_exceed_quota(self.report, checkpoint_bytes * copies):
+
+        room = space.measure_after(checkpoint_bytes, self._directory)
+        if not room.fits(copies) or self._may_exceed_quota(self.report, checkpoint_bytes * copies):
             return
 
         if self._tracker is not None:
@@ -59,11 +61,16 @@ class FullDisk:
         self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
 
     def _may_exceed_quota(self, report: Entry, size: int) -> bool:
-        """Only a test write shows a quota, and only for its own size. So large checkpoints wait for a new launch."""
+        """Return whether a quota may still refuse `size` bytes, although the disk has room for them.
+
+        Only a test write shows a quota, and zrun writes at most PROBE_BYTES for that. If a quota has refused more than
+        that, it is assumed to hold until the job is launched again. An automatic restart after a fault does not count.
+        """
         was_quota = report.get("free", 0) > size  # the write failed although space was free
+        is_too_large_to_test = size > failed_writes.PROBE_BYTES
         is_later_attempt = report["attempt"] < self._context.attempt
         is_new_launch = is_later_attempt and not env.get(env.RESTART_CAUSE).startswith("incident")
-        if was_quota and size > failed_writes.PROBE_BYTES and not is_new_launch:
+        if was_quota and is_too_large_to_test and not is_new_launch:
             return True
         return failed_writes.lacks_space(Path(str(self._directory)), min(size, failed_writes.PROBE_BYTES))
 

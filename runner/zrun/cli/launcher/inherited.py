@@ -128,17 +128,16 @@ def _check_world_size(environment: Mapping[str, str], nodes: tuple[int, int], np
             if not (name.startswith("SLURM_") and value == slurm_node_count)
         }
 
-    size_limits = [count * nproc for count in nodes]
+    min_ranks, max_ranks = (count * nproc for count in nodes)
     conflicts = [
         f"{name}={environment[name]}"
         for name in env.WORLD_SIZES
-        if environment.get(name, "").isdigit() and not size_limits[0] <= int(environment[name]) <= size_limits[1]
+        if environment.get(name, "").isdigit() and not min_ranks <= int(environment[name]) <= max_ranks
     ]
     if conflicts:
-        ranks = " to ".join(str(count) for count in sorted(set(size_limits))) + (
-            " rank" if size_limits[1] == 1 else " ranks"
-        )
-        yield f"warning: {', '.join(conflicts)} in your environment, but the job has {ranks}: using the job file"
+        size = " to ".join(str(count) for count in sorted({min_ranks, max_ranks}))  # "8", or "8 to 16"
+        noun = "rank" if max_ranks == 1 else "ranks"
+        yield f"warning: {', '.join(conflicts)} in your environment, but the job has {size} {noun}: using the job file"
 
 
 def _check_affinity(nproc: Any) -> Iterator[str]:

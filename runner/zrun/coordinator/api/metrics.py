@@ -102,7 +102,8 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
         no_progress.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
-        if (share := goodput(job.state, now, 0, standstill, job.series.saves.seconds)) is not None:
+        share = goodput(job.state, now, completed=0, standstill=standstill, saves=job.series.saves.seconds)
+        if share is not None:
             goodput_ratio.add_metric([job.id], share)
         if steps := [checkpoint.step for checkpoint in list(job.state.checkpoints) if checkpoint.tier == "disk"]:
             checkpoint_step.add_metric([job.id], max(steps))

@@ -61,7 +61,8 @@ def lease_router(cluster: Cluster) -> APIRouter:
     @router.post(AGENTS_PATH, include_in_schema=False)
     async def renew(request: Request, job: str, node: str, boot: str) -> Response:
         """Renew the lease of a node whose agent is stalled."""
-        if not may_act_for(request.headers.get("authorization", "").partition(" ")[2].strip(), node):
+        _scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        if not may_act_for(token.strip(), node):
             return Response(status_code=403)
         return Response(status_code=204 if renew_lease(cluster, job, node, boot) else 409)
 

@@ -258,7 +258,8 @@ def derive_events(
             RankEnded(node_entry.node, report.attempt, report.failures, _first_failure_age(node_entry, report))
         )
     # A failure in the current attempt leads to a roll call, until one has explained it.
-    if report.failures and report.attempt == assignment.attempt != summary.rolled:
+    is_explained = summary.rolled == assignment.attempt
+    if report.failures and report.attempt == assignment.attempt and not is_explained:
         events += call_roll(job, table, assignment.attempt, assignment.nodes, report)
 
     heard = _node_heard_event(job, node_entry, report, assignment.devices)
@@ -433,16 +434,11 @@ def _started(
 ) -> AttemptStarted | None:
     """Return the event of the attempt's start, or None if it is too early for that.
 
-    Two flags of a row matter. STEPPING says that the rank has completed a step. STOPS_AT_STEP says that zrun can save
-    and stop its training, so steps are to be expected, and a report of where it has resumed.
+    Normally an attempt has started once every rank has completed a step, which sets STEPPING in its row. The event's
+    `first_step` is then 1, or 41 after a resume from step 40.
 
-        the ranks                                      the event's `first_step`
-        all step, and have resumed from step 40        41
-        all step, and no node has reported a resume    1; but with STOPS_AT_STEP, wait for that report
-        not all step, but some have one of the flags   no event yet
-        none has either flag                           0 without a resume, once they have run for ALIVE_S
-
-    An event with 0 advances only `summary.alive`, and not `summary.started`. So a second one follows if steps do come.
+    A script that shows no steps has started once it has run for ALIVE_S. Unless it has resumed, its `first_step` is 0,
+    and a second event follows if steps do come.
     """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resume_report = next((report for report in reports if report.resumed_step is not None), None)
@@ -454,24 +450,17 @@ def _started(
     ):
         all_stepping = True  # it has resumed a training that was already over, so no step will come
 
-    # The start without steps has been journaled already.
-    if not all_stepping and summary.alive == assignment.attempt:
-        return None
-    if all_stepping and resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
-        return None  # the rows are newer than the rest of a report, so the next one has the resumed step
-
-    if not all_stepping:
-        expects_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
-        has_booted = all(row.phase is not Phase.BOOT for row in ranks)
-        is_alive = has_booted and all(report.doing is Doing.RUNNING for report in reports)
-        if expects_steps or not is_alive:
-            summary.running_since.pop(assignment.attempt, None)
-            return None
-        if now - summary.running_since.setdefault(assignment.attempt, now) < ALIVE_S:
+    if all_stepping:
+        # STOPS_AT_STEP marks a training that zrun can save and stop. It always reports where it has resumed.
+        if resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
+            return None  # the rows are newer than the rest of a report, so the next one has the resumed step
+    else:
+        is_journaled = summary.alive == assignment.attempt
+        if is_journaled or not _has_run_without_steps(summary, ranks, reports, assignment.attempt, now):
             return None
         _, since_restore_s = _start_timings(job, table, assignment, now)
         if since_restore_s is not None and since_restore_s < ALIVE_S:
-            return None  # a step is likely to follow, and the checks of the resume come with it
+            return None  # it has just restored a state, so wait for the step that will bring the resume's checks
 
     restore_s, first_step_s = _start_timings(job, table, assignment, now) if all_stepping else (None, None)
     checks = [report.resume_verified for report in reports if report.resume_verified is not None]
@@ -487,6 +476,19 @@ def _started(
         verified=all(checks) if checks else None,
         agreed=sorted({part for report in reports for part in report.resume_agreed}),
     )
+
+
+def _has_run_without_steps(
+    summary: EventSummary, ranks: Sequence[RankRow], reports: Sequence[JobReport], attempt: int, now: float
+) -> bool:
+    """Return whether all nodes have run for ALIVE_S with no sign of steps. Starts or resets the timer for that."""
+    expects_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
+    has_booted = all(row.phase is not Phase.BOOT for row in ranks)
+    is_alive = has_booted and all(report.doing is Doing.RUNNING for report in reports)
+    if expects_steps or not is_alive:
+        summary.running_since.pop(attempt, None)
+        return False
+    return now - summary.running_since.setdefault(attempt, now) >= ALIVE_S
 
 
 def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: float) -> tuple[float | None, float | None]:

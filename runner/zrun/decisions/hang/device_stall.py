@@ -61,19 +61,20 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
     return reliable
 
 
-def _is_known(standing: GroupPosition, row: RankRow) -> bool:
+def _is_known(position: GroupPosition, row: RankRow) -> bool:
     """Return whether a position is reliable.
 
     The heartbeat keeps only a rank's last RING_SLOTS collectives. A group without any among them is reported at 0,
     whatever its true count.
     """
-    return standing.on_device or standing.sequence > 0 or row.coll_seq <= RING_SLOTS
+    return position.on_device or position.sequence > 0 or row.coll_seq <= RING_SLOTS
 
 
-def _inside_oldest(standing: GroupPosition, oldest: int) -> GroupPosition:
-    """Move a position back into the collective numbered `oldest`, if its operation is known to be the same."""
-    same_op = standing.op_since <= oldest
-    return replace(standing.back_to(oldest) if same_op else standing, inside=True)
+def _inside_oldest(position: GroupPosition, oldest: int) -> GroupPosition:
+    """Mark a position as waiting, and move it back to the collective numbered `oldest` if that one's `op` is known."""
+    # All collectives from `op_since` on had the position's `op`. The operations of earlier ones are unknown.
+    same_op = position.op_since <= oldest
+    return replace(position.back_to(oldest) if same_op else position, inside=True)
 
 
 def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
@@ -153,7 +154,8 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     )
     [(usual_op, usual_count)] = Counter(position.op for position in positions.values()).most_common(1)
     deviating_ranks = {rank for rank, position in positions.items() if position.op != usual_op}
-    blamed_ranks = deviating_ranks if deviating_ranks and 2 * usual_count > group_size else positions.keys()
+    has_majority = 2 * usual_count > group_size
+    blamed_ranks = deviating_ranks if deviating_ranks and has_majority else positions.keys()
     culprits = [observed for observed in live_ranks if observed.rank in blamed_ranks]
     diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, cause.because)
     return replace(diagnosis, certain=True, sides=cause.sides)

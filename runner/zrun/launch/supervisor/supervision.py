@@ -193,18 +193,24 @@ class Supervision(ABC, Generic[C]):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
 
-        limit = _MAX_SHORT_LIVES if child.name in self.came_up else NEVER_CAME_UP
+        self._check_crash_loop(child, code)
+        self._write_state()
+
+    def _check_crash_loop(self, child: C, code: int | None) -> None:
+        """Tell the viewer if the child keeps crashing, and give up once it has reached its limit of short lives."""
+        short_lives = child.restarts.streak
         if not self.failed and not self._final():
-            looping = child.restarts.streak >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
+            # The viewer is told at the lower limit, even if this child gets more tries.
+            looping = short_lives >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
             cause = crash_loop.last_message(child.log) or f"exit code {code}"
             self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
 
-        # Ranks train on without their coordinator, and giving up would kill them.
-        may_be_training = child is self.coordinator and self._may_be_training()
-        if child.restarts.streak >= limit and not may_be_training and not self._final():
+        if child is self.coordinator and self._may_be_training():
+            return  # ranks train on without their coordinator, and giving up would kill them
+        limit = _MAX_SHORT_LIVES if child.name in self.came_up else NEVER_CAME_UP
+        if short_lives >= limit and not self._final():
             self.failed_program = child.name
-            self.failed = f"the {child.name} died {child.restarts.streak} times in a row, last with code {code}"
-        self._write_state()
+            self.failed = f"the {child.name} died {short_lives} times in a row, last with code {code}"
 
     def _may_be_training(self) -> bool:
         """Whether ranks may be running, which the supervisor must not give up on.

@@ -44,10 +44,11 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
         return [[switch]]
     if action.choices is not None:
         return [[str(choice)] for choice in action.choices if str(choice) in KEYWORDS]
-    if action.nargs not in (None, "?", 1) or "epoch" in name:  # it is unclear if the saved or the next epoch is meant
+    # Make no guess for several values, or for an epoch, where either the saved or the next one could be meant.
+    if action.nargs not in (None, "?", 1) or "epoch" in name:
         return []
 
-    if _placeholder(action) == "{step}":
+    if _takes_number(action):
         counts_steps = re.search(r"step|iter", f"{name} {help_text}")
         return [[str(checkpoint.number)]] if counts_steps and checkpoint.number is not None else []
 
@@ -105,8 +106,12 @@ def suggest_arguments(action: argparse.Action) -> str:
     return f"{spelling_of(action)} {_switch_on(action) or _placeholder(action)}"
 
 
+def _takes_number(action: argparse.Action) -> bool:
+    return action.type is int or bool(re.search(r"step|iter|epoch", name_of(action)))
+
+
 def _placeholder(action: argparse.Action) -> str:
     """Return the placeholder of `restart.args` that seems to suit the option."""
-    if action.type is int or re.search(r"step|iter|epoch", name_of(action)):
+    if _takes_number(action):
         return "{step}"
     return "{dir}" if _FOLDER.search(name_of(action)) else "{checkpoint}"

@@ -104,12 +104,17 @@ def _derive_for_workload(name: str, uid: str, admin: str, valid: str | None) -> 
         raise UsageError("a workload's token needs the job's name and a uid", "zrun token NAME --workload UID")
     if not admin:
         raise UsageError("the admin token is not known", f"set {env.TOKEN_FILE}, or pass --dir")
-    return derive(admin, Workload(name, uid).grant(int(time.time() + parse_duration(valid)) if valid else 0))
+    return derive(admin, Workload(name, uid).grant(_expiry_time(valid)))
+
+
+def _expiry_time(valid: str | None) -> int:
+    """Return the Unix time at which a lifetime such as "1h" ends, or 0 for no limit."""
+    return int(time.time() + parse_duration(valid)) if valid else 0
 
 
 def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str:
-    """Return a token for `scope` that lasts for the duration `valid`. An expiry time of 0 means no limit."""
-    expires_at = int(time.time() + parse_duration(valid)) if valid else 0
+    """Return a token for `scope` that lasts for the duration `valid`."""
+    expires_at = _expiry_time(valid)
     if scope is not Scope.WORKER:
         return derive(admin, Grant(scope, until=expires_at))
     if not JOB_ID.fullmatch(job):

@@ -113,18 +113,24 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
 def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     """Return the latest quarantined samples if replacing them has not helped, and else nothing.
 
-    The latest quarantine followed attempt `poison_attempt` (0 if there is none), for an error with the signature
-    `poison_frame`. It is confirmed for good once the job has completed `poison_step`.
+    It has not helped if a substitute has raised, or if the same error has returned and no sample was readable at all.
     """
     spent = job.spent
     cause = incident.verdict.failure if incident.verdict is not None else None
     reads = _failed_reads(incident)
-    if cause is None or not reads or not spent.poison_attempt or job.best_step >= spent.poison_step:
+    if cause is None or not reads:
         return []
 
-    nothing_is_readable = spent.poison_frame == frame_of(job, cause) and all(read["spare"] is None for read in reads)
+    # The `poison_*` fields describe the failure that led to the latest quarantine. Its attempt is 0 if there is none.
+    # Once the job has got past that failure, by completing `poison_step`, the quarantine has helped, and stays.
+    if not spent.poison_attempt or job.best_step >= spent.poison_step:
+        return []
+
+    is_same_error = spent.poison_frame == frame_of(job, cause)
+    nothing_is_readable = is_same_error and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []
+
     # The latest quarantine consists of the entries that the attempt before it did not have yet.
     older_entries = next(
         (attempt.quarantined for attempt in job.attempts if attempt.number == spent.poison_attempt), ()
