@@ -1,4 +1,12 @@
-"""Reports the steps, phases and losses of Megatron-LM's training loop. megatron_saves.py has it save on request."""
+"""Reports the steps, phases and losses of Megatron-LM's training loop. megatron_saves.py has it save on request.
+
+The hooks are on these functions of Megatron's training module, which is named `training` here:
+
+    train                            runs the loop, and after each update calls:
+        training_log                 with the step's losses
+        evaluate                     if an evaluation is due
+        checkpoint_and_decide_exit   which calls `save_checkpoint_and_time` if a save is due
+"""
 
 import inspect
 from collections.abc import Callable
@@ -19,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class _Loop:
-    """One call of Megatron's `train`, which runs within `scope`. A job that is only watched has no `saves`."""
+    """One call of Megatron's `train`. In a job that is only watched, `saves` is None, and `steps` reports the steps."""
 
     def __init__(self, rank: RankContext, training: Any) -> None:
         args = training.get_args()
@@ -30,6 +38,7 @@ class _Loop:
 
             self.saves = megatron_saves.MegatronSaves(training)
         self.scope = self.steps if self.saves is None else self.saves.requests
+        """The context manager that tells zrun when the training begins and ends."""
 
     def after_step(self, decide: Callable[..., bool], arguments: dict[str, Any]) -> bool:
         """Complete a step, in which `decide` is Megatron's `checkpoint_and_decide_exit`. Return whether to exit."""
@@ -39,11 +48,9 @@ class _Loop:
 
 
 def _report_stage(rank: RankContext, training: Any) -> None:
-    """Tell the agent this rank's pipeline stage.
-
-    A program that passes its process groups around never initializes `mpu`.
-    """
+    """Tell the agent this rank's pipeline stage."""
     with Guard("reporting the pipeline stage", rank.warn):
+        # `mpu` holds Megatron's global process groups. A program that passes its groups around never initializes it.
         mpu = training.mpu
         if mpu.model_parallel_is_initialized() and mpu.get_pipeline_model_parallel_world_size() > 1:
             rank.note(RankEventKind.PIPELINE_STAGE, index=int(mpu.get_pipeline_model_parallel_rank()))
@@ -55,18 +62,20 @@ def install(patches: Patches, rank: RankContext) -> None:
     Raises TypeError if Megatron's functions no longer take the arguments that this relies on.
     """
     training = patches.module
-    values = LoggedValues(patches, rank)
+    logged_values = LoggedValues(patches, rank)
     # This holds the loop during `train`, and is empty otherwise.
     running = list[_Loop]()
+
     decide_signature = inspect.signature(training.checkpoint_and_decide_exit)
     save_signature = inspect.signature(training.save_checkpoint_and_time)
     log_signature = inspect.signature(training.training_log)
-    # A forced save gets the arguments of the decision to save, so check now that they fit.
+    # To save on request, zrun calls `save_checkpoint_and_time` with the arguments of `checkpoint_and_decide_exit`.
+    # This trial raises TypeError now if it would not accept them.
     save_signature.bind(**dict.fromkeys({*decide_signature.parameters, "iteration"}))
 
     def train(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         # The guard turns an error in `_Loop` into a warning and None. Megatron then trains without zrun's loop.
-        if (loop := values.observers.guard.wrap(_Loop)(rank, training)) is None:
+        if (loop := logged_values.observers.guard.wrap(_Loop)(rank, training)) is None:
             return original(*args, **kwargs)
         _report_stage(rank, training)
         running[:] = [loop]
@@ -88,14 +97,14 @@ def install(patches: Patches, rank: RankContext) -> None:
     def logged(*args: Any, **kwargs: Any) -> None:
         """End the step, and record the last rank's values. It is in the last pipeline stage, which has the losses."""
         arguments = log_signature.bind(*args, **kwargs).arguments
-        values.observers.framework.on_step_end(arguments["iteration"])
+        logged_values.observers.framework.on_step_end(arguments["iteration"])
         losses = {"loss" if name == "lm loss" else name: loss for name, loss in arguments["loss_dict"].items()}
         other_values = {name: arguments.get(name) for name in ("learning_rate", "grad_norm")}
-        values.log(arguments["iteration"], losses | other_values, source=rank.world_size - 1)
+        logged_values.log(arguments["iteration"], losses | other_values, source=rank.world_size - 1)
 
     patches.around("train", train)
     patches.around("checkpoint_and_decide_exit", decide)
-    values.observers.observe("training_log", before=logged)
-    values.observers.observe("save_checkpoint_and_time", after=saved)
-    values.observers.as_phase("save_checkpoint_and_time", Phase.SAVE)
-    values.observers.as_phase("evaluate", Phase.EVAL)
+    logged_values.observers.observe("training_log", before=logged)
+    logged_values.observers.observe("save_checkpoint_and_time", after=saved)
+    logged_values.observers.as_phase("save_checkpoint_and_time", Phase.SAVE)
+    logged_values.observers.as_phase("evaluate", Phase.EVAL)

@@ -78,7 +78,7 @@ async def run_cluster(
 
     journal.start(
         Listener(
-            lambda n: _from_thread(loop, cluster.committed, n),
+            lambda event_number: _from_thread(loop, cluster.committed, event_number),
             lambda text: _from_thread(loop, cluster.journal_trouble, text),
             lambda why: _from_thread(loop, lead_lost, why),
         )
@@ -87,13 +87,13 @@ async def run_cluster(
     cluster.begin()
     # A job may have finished while no coordinator was running.
     finished = recover_at_startup(cluster)
-    last_n = submit_embedded(cluster, embedded, just_finished=finished) if embedded is not None else 0
+    last_event_number = submit_embedded(cluster, embedded, just_finished=finished) if embedded is not None else 0
 
     sweeping = asyncio.create_task(_sweep_forever(cluster, journal, sweep, alarm))
     try:
         # Delete the launch's request, resume.json, only once the events that it has caused are durable.
         if embedded is not None:
-            await cluster.until_committed(last_n)
+            await cluster.until_committed(last_event_number)
             await forget_resume(cluster, embedded)
         yield sweep
     finally:

@@ -1,6 +1,7 @@
 """Incrementally reads the traces that `zrun.restart.drill.trace` writes during a drill.
 
-Each rank has one file per attempt. One key gives the kind of a line:
+A *drill* runs a job without and with faults, and compares the runs by these traces. Each rank has one file per attempt.
+Each line is a JSON object, in which one key gives the kind of the line:
 
     pid        the rank has started
     before     it is about to make an update of that step, as it counts them, from this `state`
@@ -9,8 +10,6 @@ Each rank has one file per attempt. One key gives the kind of a line:
     tensors    the names of the tensors of some models, and those that are `unread`
     waits      it has done the steps that the drill asks for
     ended      its Session has ended; see FinalState
-
-A *drill* runs a job without and with faults, and compares the runs by these traces. Each line is a JSON object.
 
 A step has two numbers. `step` is its place in the whole training, and `counted` is the rank's own count. They differ if
 the script has resumed without zrun seeing it: after a checkpoint of step 20, step 21 is then counted as 1.

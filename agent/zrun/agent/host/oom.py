@@ -68,6 +68,7 @@ class MemoryWatch:
         """The agent's own cgroups, which stand in for those of a rank that died before its first sample."""
         self._sampled_at = self._scanned_at = unix
         self._innermost = cache(_innermost)
+        """Finds a cgroup's counter file, and remembers it until the next `_rescan`."""
         # This first reading is the baseline, so earlier kills explain nothing.
         self._update_counters(unix)
 

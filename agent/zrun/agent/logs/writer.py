@@ -87,8 +87,10 @@ class LogFile:
         recorded_size = self._offsets.committed(self._inode)
         if recorded_size is not None and recorded_size < self._size:
             self._cut_at(recorded_size)  # unrecorded lines from a crashed agent are converted again
+
         last_piece = os.pread(self._fd, LARGEST_PIECE, max(0, self._size - LARGEST_PIECE))
         torn_bytes = len(last_piece) - (last_piece.rfind(b"\n") + 1)
+        # The torn line can be cut off only if its start is known: after a newline, or at the start of the file.
         has_line_start = torn_bytes < len(last_piece) or len(last_piece) == self._size
         if torn_bytes and has_line_start:  # an agent died in the middle of a line
             self._cut_at(self._size - torn_bytes)

@@ -5,8 +5,9 @@
         for i in range(count):
             shrink()              refused if it changes `count`: a resume would build a shorter range
 
-zrun looks at the values only when it saves, which is too rare to tell when one has changed. So any change counts,
-unless it is of a variable that only the outer loops can assign.
+A resume evaluates an inner header again, with the restored variables, so it must give the same items as before. zrun
+looks at the values only when it saves, which is too rare to tell when one has changed. So any change counts, unless it
+is of a variable that only the outer loops can assign.
 """
 
 from collections.abc import Mapping
@@ -20,7 +21,10 @@ from zrun.capture.variables.survey import MODEL, Watched
 
 
 class HeaderChanges:
-    """Compares the values that the headers name from one save to the next. `nest` has the loops, by level."""
+    """Compares the values that the headers name from one save to the next.
+
+    `nest` has the script's training loops by level, where level 0 is the outermost.
+    """
 
     def __init__(self, nest: Nest) -> None:
         self._nest = nest
@@ -29,35 +33,46 @@ class HeaderChanges:
 
     def _inner_headers(self) -> dict[int, Header]:
         """Leave out the outermost header, which a resume evaluates before it restores any variable."""
-        return {number: header for number, header in self._nest.headers.items() if number > 0}
+        return {level: header for level, header in self._nest.headers.items() if level > 0}
 
     def names(self) -> set[str]:
         """Return the names of the variables and attributes whose fingerprints `check` needs."""
         return {name for header in self._inner_headers().values() for name in header.variables | header.attributes}
 
     def check(self, marks: list[Mark], fingerprints: Mapping[Watched, Any]) -> None:
-        """Raise RefusalError if a header may give other items now. `marks` identify each loop's current iteration."""
+        """Raise RefusalError if a header may give other items now than at the previous save.
+
+        `marks` identifies the current iteration of each loop, by level. `fingerprints` has a comparable summary of each
+        watched variable or attribute. For a model, that is just the constant MODEL.
+        """
         previous_marks = self._marks
         previous = self._fingerprints
         self._marks = marks
         self._fingerprints = fingerprints
-        changed = [place for place, now in fingerprints.items() if previous and previous.get(place) != now]
-        models = [place for place, now in fingerprints.items() if now is MODEL]
 
-        for number, header in self._inner_headers().items():
-            where = self._nest.levels[number].place
+        changed = [
+            watched
+            for watched, fingerprint in fingerprints.items()
+            if previous and previous.get(watched) != fingerprint
+        ]
+        models = [watched for watched, fingerprint in fingerprints.items() if fingerprint is MODEL]
+
+        for level, header in self._inner_headers().items():
+            where = self._nest.levels[level].place
+            # `used` has the names that the header calls or passes to a call, as in `for batch in rollouts(model)`.
             for model in models:
                 if model.name in header.used:
                     raise RefusalError(f"the header of the loop at {where} uses {model.path}, whose weights change")
 
-            outer_loops_moved_on = previous_marks[:number] != marks[:number]
-            for place in changed:
-                if outer_loops_moved_on and _only_loops_assign(place, header):
+            # Once an outer loop is in a new iteration, this loop has begun anew, and `count` above may rightly differ.
+            outer_loops_moved_on = previous_marks[:level] != marks[:level]
+            for watched in changed:
+                if outer_loops_moved_on and _only_loops_assign(watched, header):
                     continue
-                if place.name in (header.variables if place.is_variable else header.attributes):
-                    raise RefusalError(f"training changes {place.path}, on which the loop at {where} may depend")
+                if watched.name in (header.variables if watched.is_variable else header.attributes):
+                    raise RefusalError(f"training changes {watched.path}, on which the loop at {where} may depend")
 
 
-def _only_loops_assign(place: Watched, header: Header) -> bool:
+def _only_loops_assign(watched: Watched, header: Header) -> bool:
     """Return whether the loops assign the variable, and no function declares it global or nonlocal."""
-    return place.is_late and place.name not in header.shared
+    return watched.is_late and watched.name not in header.shared

@@ -1,6 +1,9 @@
-"""The second check of a resume: the steps after a state must go as they did in the attempt that took the state.
+"""Checks the resume of a captured loop, by comparing its first steps with the same steps of the earlier attempt.
 
-One step is too few, because the state holds its batch. zrun.restart.verify records and compares the steps.
+If zrun has failed to restore something that the loop depends on, those steps go differently. One step is too few: its
+batch is part of the saved state, so a wrong position in the data shows only in the next.
+
+The base class, RepeatedSteps, compares each step with its record, and passes the result to `judge`.
 """
 
 from typing import Final
@@ -23,9 +26,10 @@ _MEANINGS: Final = {
 
 
 class LoopSteps(RepeatedSteps):
-    """Collects the `differences` of the first `STEPS` steps, which the ranks must then settle together.
+    """Collects this rank's `differences` in the first `STEPS` steps after step `resumed`.
 
-    Other indices of samples alone are only a risk, as in any resume.
+    It does not report them, because one rank's difference changes the weights of all. resuming/resume.py has the ranks
+    exchange them, and act together.
     """
 
     def __init__(self, rank: RankContext, resumed: int, attempt: int, *, on_device: bool) -> None:
@@ -37,13 +41,17 @@ class LoopSteps(RepeatedSteps):
         self.last_step = resumed + STEPS
         self.differences: dict[Part, str] = {}
         self.agreed = 0
-        """How many recorded steps have agreed."""
+        """The number of steps that went as before, for the message to the user."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
+        """Note how a step differs. Return what this rank should report by itself, if anything."""
         if any(change.part is not Part.SAMPLES for change in comparison.changes):
             for change in comparison.changes:
                 self.differences[change.part] = f"step {comparison.step} has {_MEANINGS[change.part]} than before"
             return None
+
+        # A step without a record has only its samples compared, and not its generators. That is too little to count.
         if Part.GENERATORS in comparison.compared and not comparison.changes:
             self.agreed += 1
+        # At most the samples' indices differ. The base class reports that as a resume risk, as for any other script.
         return super().judge(comparison)

@@ -73,7 +73,7 @@ class Graph:
         return cls(**fields, tensors=state["memory"]), facts
 
     def exempt(self, covers: Callable[[str], bool]) -> None:
-        """Leave the values at these paths to the script, although they were saved."""
+        """Have the restarted script keep its own value, not the saved one, at each path for which `covers` is true."""
         for node in self.nodes:
             for name in node.get("members", ()):
                 if covers(child_path(node, name, is_member=True)):

@@ -1,7 +1,9 @@
 """Remembers the script's values from one *survey*, or walk over them, to the next, to tell what training changes.
 
-A value is named by its *path*, such as `main.trainer.history[loss]`. It is *late* if only the variables that the
-training loops assign lead to it, so that a restart's set-up need not make it.
+A value is named by its *path*, such as `main.trainer.history[loss]`.
+
+A restarted script runs its set-up again, and zrun then restores the saved values. But zrun cannot create some values,
+such as closures and generators. The history also checks that the script itself will create those.
 """
 
 from dataclasses import dataclass, field
@@ -16,6 +18,8 @@ from zrun.capture.variables.views.view import Kind, View
 
 
 class _Fixed(NamedTuple):
+    """A value that zrun cannot create, as the first survey saw it."""
+
     object_id: int
     shape: Any
     """What cannot be changed in place, such as a class or a size."""
@@ -26,9 +30,12 @@ class History:
     """What the surveys of one attempt have learned. The first of them is the *baseline*, and saves nothing."""
 
     own: OwnCode
+    """Tells the script's modules from libraries."""
     clocks: readings.VariableClocks
+    """Tells which variables hold a reading of a clock, such as `start = time.time()`."""
     has_baseline: bool = False
     large: bulk.Digests = field(default_factory=bulk.Digests)
+    """The digests of large values at the baseline. A save omits those that still match."""
     first: dict[str, Any] = field(default_factory=dict)
     """The immutable values at the baseline by path, and digests of what small lists and tensors held."""
     changed: set[str] = field(default_factory=set)
@@ -44,40 +51,45 @@ class History:
         return cls(own, readings.VariableClocks(own))
 
     def note(self, path: str, atom: Any) -> None:
+        """Remember an immutable value at the baseline. In later surveys, add its path to `changed` if it differs."""
         if not self.has_baseline:
             self.first[path] = atom
         elif not atoms.is_same(self.first.get(path, MISSING), atom):
             self.changed.add(path)
 
     def has_changed(self, key: str, summary: Any) -> bool:
-        """Return whether a value's summary differs from the first one given for `key`, which is kept."""
+        """Return whether `summary` differs from the first one given for `key`. This adds nothing to `changed`."""
         first_summary = self.first.setdefault(key, summary)
         return bool(first_summary != summary)
 
     def check_can_be_made(self, path: str, value: Any, view: View, *, is_late: bool) -> None:
-        """Refuse a value that a resume cannot make, such as a closure or a generator, unless the script will make it.
+        """Raise RefusalError for a value that neither zrun nor the restarted script would create as it is now.
 
-        The set-up is taken to make what existed at the baseline. So such a value must be neither new nor changed in
-        shape. Late values may be new, because the loops may make them again.
+        `view` has the value's kind and shape. `is_late` means that only variables which the training loops assign lead
+        to the value.
         """
-        # The qualified name of such a function contains "<locals>" or "<lambda>".
+        # A function's shape has its qualified name second. An inner function's contains "<locals>" or "<lambda>".
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
         if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
             return
 
-        is_set = isinstance(value, (set, frozenset)) and not all(map(is_saved_elsewhere, value))
-        if is_set and self.has_changed(f"{path} (members)", view.shape):
+        # A set gets here only if it holds objects. It cannot be restored, so its shape, which lists the members, must
+        # stay the same. A set of only parameters, modules and functions is exempt, because those are saved elsewhere.
+        is_set_of_objects = isinstance(value, (set, frozenset)) and not all(map(is_saved_elsewhere, value))
+        if is_set_of_objects and self.has_changed(f"{path} (members)", view.shape):
             raise refuse_value(path, "is a set of objects that training changes")
 
+        # What exists at the baseline is taken to come from the set-up, which a restart runs again.
         if not self.has_baseline:
             self._fixed[path] = _Fixed(id(value), view.shape)
             self._fixed_ids.add(id(value))
             return
         if is_late:
-            return
+            return  # the loops may create it again
 
         subject = f"is a {type(value).__name__} that training has"
         at_baseline = self._fixed.get(path)
+        # A value is new only if both its path and its identity are. Otherwise it was merely moved or replaced.
         if at_baseline is None and id(value) not in self._fixed_ids:
             raise refuse_value(path, f"{subject} created, and that a resume could not create again")
         if at_baseline is not None and at_baseline.object_id == id(value) and at_baseline.shape != view.shape:

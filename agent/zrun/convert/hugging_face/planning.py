@@ -1,4 +1,8 @@
-"""Chooses the Transformers model in a checkpoint's component, and plans its files."""
+"""Chooses the Transformers model for `zrun ckpt export --format hf`, and plans the files to write.
+
+A *component* is one object in a checkpoint, such as "model". It may be a Transformers model itself, or contain some, as
+a LightningModule does. `--component model/encoder` selects the *module* "encoder" of the component "model".
+"""
 
 import json
 from pathlib import Path, PurePath
@@ -23,6 +27,7 @@ def plan_files(saved: StateDicts, component: str, module: str, config_path: str 
     inner_models = info.get("inner_models", {})
     if inner_models and not module:
         module = _choose_module(component, inner_models)
+    # The description was saved with the model. It has the Transformers "config", and for a PEFT model its "adapters".
     description = inner_models.get(module, {}) if module else info
 
     files = Files()
@@ -42,9 +47,13 @@ def plan_files(saved: StateDicts, component: str, module: str, config_path: str 
         else:
             add_model(files, PurePath(), state, description)
     except CheckpointError as error:
+        # A checkpoint may omit frozen tensors. `frozen_warnings` names those that were not found elsewhere either,
+        # which may be the cause of this error.
         if saved.frozen_warnings:
             raise CheckpointError(str(error), f"use --format torch. {saved.frozen_warnings[0]}") from error
         raise
+
+    # An export of adapters does not need the frozen tensors, so only that of a whole model warns of them.
     if "adapters" not in description:
         files.warnings += saved.frozen_warnings
     return files
@@ -66,6 +75,7 @@ def _read_module(saved: StateDicts, component: str, module: str, warnings: list[
     whole = saved.model(component)
     prefix = f"{module}." if module else ""
     state = {key.removeprefix(prefix): value for key, value in whole.items() if key.startswith(prefix)}
+    # If frozen tensors are missing, a module without weights does not prove that the user has misspelled its name.
     if not state and not saved.frozen_warnings:
         children = ", ".join(sorted({key.partition(".")[0] for key in whole}))
         raise UsageError(f"{component} has no weights below {module!r}", f"its parts are: {children}")

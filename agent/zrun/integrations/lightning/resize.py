@@ -10,15 +10,11 @@ half as many ranks, with a global batch of 8:
     last step, as the script plans it   100           200
     real last step                      100           160
 
-`Resizer` does this arithmetic, and this module applies it to Lightning. `Resizer.saved` is the position in the save, or
-None without one. `Resizer.position` is the same place at the present size:
+The *shift* is the real step minus the step in the script's new plan, here 40 - 80 = -40. It is stored in later saves,
+so it also applies after an ordinary restart.
 
-    batches   the trained batches of the epoch on each rank, here 80
-    shift     the real step minus the step in the script's new plan, here 40 - 80 = -40
-    offset    the number of samples by which zrun rotates this epoch's order, if the trained ones fill no whole step
-
-`Resizer.is_resized` means that the size differs from that of the save. The shift and the offset are stored in later
-saves, so they also apply after an ordinary restart.
+`Resizer` does this arithmetic, and this module applies it to Lightning. `Resizer.saved` is the position in the save
+(batch 40), or None without a save. `Resizer.position` is the same place at the present size (batch 80).
 """
 
 import math
@@ -39,16 +35,13 @@ from zrun.watch.rank.context import current_rank
 class FitResize:
     """Moves the batch counters, the last step and the loader of one call of `fit`. driver.py calls, in this order:
 
-        expect_checkpoint   if Lightning is about to load its own checkpoint, and not zrun's state
-        note_schedulers     before the schedulers' state is loaded
-        plan                once the loader exists
-        begin               after the restore
-        before_read         before each batch
-        record              at each save
-        close               when `fit` ends
-
-    Lightning counts a batch as `ready` once it is read, as `processed` after its optimization, and as `completed` after
-    `on_train_batch_end`. A checkpoint may be written within that hook, so `processed` counts the trained batches.
+    expect_checkpoint   if Lightning is about to load its own checkpoint, and not zrun's state
+    note_schedulers     before the schedulers' state is loaded
+    plan                once the loader exists
+    begin               after the restore
+    before_read         before each batch
+    record              at each save
+    close               when `fit` ends
     """
 
     def __init__(self, trainer: Any, data: DataPosition) -> None:
@@ -88,16 +81,19 @@ class FitResize:
         total = trainer.estimated_stepping_batches
         self._planned_steps = int(total) if 0 < total < math.inf else None
         # There is no limit to move if the number of epochs ends the training, rather than `max_steps`.
-        limit = self._planned_steps if total == trainer.max_steps else None
+        step_limit = self._planned_steps if total == trainer.max_steps else None
 
         batching = self._describe_batching()
         if self.from_checkpoint and not self._can_move_loader():
-            # zrun cannot move this loader. So declare its order unknown (""), with no padding to rotate into.
+            # The loader will not continue at the saved sample, so the resizer must not count on its order.
+            # "" marks the order as unknown, and `padding` applies only to an order that zrun controls.
             batching = replace(batching, order="", padding=0)
-        shift = self.resizer.plan(batching, limit).shift
-        if limit is not None:
+
+        shift = self.resizer.plan(batching, step_limit).shift
+        if step_limit is not None:
             self._set_extra_steps(shift)
         if shift and self._planned_steps is not None:
+            # zrun's progress reports show this real last step in the place of Lightning's estimate.
             progress.resized_totals[id(trainer)] = self._planned_steps + shift
 
     def _set_extra_steps(self, steps: int) -> None:
@@ -140,12 +136,19 @@ class FitResize:
         is_saved_at_epoch_end = counters.processed and not saved.batches
         if is_saved_at_epoch_end:  # Lightning had not reset its counters yet, so they must show a whole epoch
             batches = position.batching.length or counters.processed
-        difference = batches - counters.processed  # a checkpoint may not count its last batch as completed yet
+
+        # Lightning counts a batch as `ready` once it is read, as `processed` once it is trained, and as `completed`
+        # after `on_train_batch_end`. In a checkpoint from within that hook they differ, so all move by the same amount:
+        # 40, 40 and 39 become 80, 80 and 79.
+        difference = batches - counters.processed
         for name in vars(counters):
             vars(counters)[name] += difference
 
     def before_read(self, *, has_callback: bool) -> None:
-        """Note where the loop is. Before the first batch after Lightning's own checkpoint, also move the loader."""
+        """Note where the loop is. Before the first batch after Lightning's own checkpoint, also move the loader.
+
+        `has_callback` says whether the script uses ZrunCallback.
+        """
         trainer = self._trainer
         self._epoch = trainer.current_epoch
         self._step_before_batch = trainer.global_step
@@ -158,35 +161,40 @@ class FitResize:
 
         position = self.resizer.position
         batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        # Leave the loader alone unless Lightning's own counters say that the loop continues at that position.
         if (self._epoch, batches) == (position.epoch, position.batches) and self._can_move_loader():
             self._data.restart_at(batches)
 
     def _needs_loader_restart(self, *, has_callback: bool) -> bool:
         """Return whether to move the loader, which begins its epoch again after Lightning's own checkpoint."""
         position = self.resizer.position
+        # If the trained samples fill no whole number of new steps, zrun may rotate the epoch's order by an `offset`.
         if self.resizer.is_resized or position.offset:
             return True  # only zrun knows the new place, and the rotated order
         if has_callback:
             return False  # ZrunCallback skips the batches
         if position.shift:
             return True  # an earlier attempt was resized
-        # Within an epoch, do as without zrun, because the script's dataset may find its place by itself.
+        # Nothing was ever resized. Restart the loader only at the start of an epoch. Within one, do as without zrun,
+        # because the script's dataset may find its place by itself.
         return position.batches == 0
 
     def record(self) -> dict[str, Any] | None:
-        """Return the position for a save of this moment, which may be inside any hook."""
+        """Return the position for a save of this moment, which may be inside any hook, or None if it is unknown."""
         trainer = self._trainer
         # A batch adds a step per optimizer. More steps mean that zrun has given up saving its own state, after which
         # driver.py no longer calls `before_read`.
         has_missed_reads = trainer.global_step > self._step_before_batch + len(trainer.optimizers)
         if self._epoch is None or has_missed_reads:
             return None
+
         epoch_and_accumulation = (self._epoch, trainer.accumulate_grad_batches)
         # The loader or the accumulation may change between epochs, and the resizer must count with the present ones.
         if epoch_and_accumulation != self._described_for:
             self._described_for = epoch_and_accumulation
             self.resizer.follow(self._describe_batching())
 
+        # The position is an epoch and its trained batches. The end of an epoch is recorded as the start of the next.
         batch_progress = trainer.fit_loop.epoch_loop.batch_progress
         if batch_progress.is_last_batch or trainer.current_epoch > self._epoch:
             record = self.resizer.record(self._epoch + 1, 0)

@@ -1,10 +1,7 @@
 """Chooses what a framework's training resumes from, and has all ranks agree on it.
 
-`choose_source` collects the candidates. The framework's rank 0, the *leader*, proposes one by the rules of
-`chooser.choose`, and the others accept it if they can all see it.
-
-ZrunCallback and Resumable add checksums to their checkpoints, which makes them *sealed*. They choose among those
-themselves, because every rank verifies them, and because they also work without zrun.
+The candidates are zrun's own state and the checkpoints that the framework has written. The framework's rank 0, the
+*leader*, proposes one by the rules of `chooser.choose`, and the others accept it if they can all see it.
 """
 
 import functools
@@ -39,16 +36,19 @@ class Saved:
 
 
 class OwnState(Protocol):
-    """zrun's own state of a training, which a later layer keeps. ManagedTraining documents the methods."""
+    """zrun's own state of a training. ManagedTraining implements it, in a layer that this one may not import."""
 
     @property
     def guard(self) -> Guard: ...
 
-    def offer(self) -> Candidate | None: ...
+    def offer(self) -> Candidate | None:
+        """Return the saved state as a candidate, if there is one to resume from."""
 
-    def gather(self, value: Any) -> list[Any]: ...
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's value."""
 
-    def accept(self, reason: str) -> Saved: ...
+    def accept(self, reason: str) -> Saved:
+        """Note that the offered state was chosen, and return where it continues."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,32 +99,39 @@ def choose_source(
         checkpoints: Those that the framework has written for this training.
         managed: The saver of zrun's own state, if it is on.
         world_size: The framework's number of ranks.
-        sealed: A callback chooses among the framework's checkpoints, so only zrun's state may be returned.
+        sealed: ZrunCallback or Resumable has added checksums to the framework's checkpoints, and chooses among them
+            itself. Then only zrun's state may be returned.
         requested: Lists the checkpoint that the script asks for, and then older ones that may stand in for it.
 
     """
     rank = current_rank()
+
+    # 1. If zrun has a state, compare it with the job's checkpoints. After an error, the guard leaves `choice` None.
     choice = None
     if managed is not None and (state := managed.offer()) is not None:
         with managed.guard:
             choice = _agree(checkpoints, state, managed.gather)
-        # A choice without a checkpoint stands for zrun's state. `choice` stays None if the guard has caught an error.
         if choice is not None and choice.checkpoint is None:
+            # No checkpoint is better, so zrun's state wins, and `checkpoints` must expect no load.
             checkpoints.resume_elsewhere()
             return ResumeSource(state=managed.accept(choice.reason))
+
     if sealed:
         return ResumeSource()
 
-    # A rank has a heartbeat only under zrun.
+    # 2. Use the checkpoint that has won above. If nothing was compared, choose among the job's checkpoints alone.
+    # A rank without a heartbeat does not run under zrun.
     may_resume = rank.heartbeat is not None and rank.attempt > 1 and rank.settings.resume != "never"
     if choice is None and may_resume:
         choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
     if choice is None:
         choice = _AgreedSource(None)
+    # Without a checkpoint, this reports any that an earlier attempt has written and that now goes unused.
     checkpoints.resume_from(choice.checkpoint, unshared=choice.unshared)
     if choice.checkpoint is not None:
         return ResumeSource(checkpoint=choice.checkpoint["path"], is_of_job=True)
 
+    # 3. The job has nothing to resume from. If the script asks for an incomplete checkpoint, pass an older one.
     if requested is not None and rank.heartbeat is not None:
         # If zrun cannot read it, the framework loads what the script has asked for, as without zrun.
         with Guard("checkpoint validation", rank.warn), suppress(UnreadableError):
@@ -142,6 +149,7 @@ def find_samples(checkpoints: FrameworkCheckpoints, path: str, world_size: int) 
 
 def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _AgreedSource:
     """Take the leader's choice, unless it is a checkpoint that some rank does not see. Collective."""
+    # Every rank but the leader proposes None, as does the leader after an error.
     proposal = next(filter(None, gather(checkpoints.propose(state))), None)
     if proposal is None:
         return _AgreedSource(None)
@@ -162,9 +170,9 @@ def _gather(value: Any, world_size: int) -> list[Any]:
 
 def _older_if_incomplete(candidates: list[Candidate], checkpoint_format: Format) -> str | None:
     """Return the newest complete candidate, if the first one is incomplete. Each rank looks for itself."""
-    request = [candidate.path for candidate in candidates]
+    requested_paths = [candidate.path for candidate in candidates]
     chosen = chooser.select(
-        candidates, request, functools.partial(chooser.inspected_for_resume, checkpoint_format.find_defect)
+        candidates, requested_paths, functools.partial(chooser.inspected_for_resume, checkpoint_format.find_defect)
     )
     if chosen.path is None or not chosen.skipped:
         return None

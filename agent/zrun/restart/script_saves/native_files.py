@@ -1,7 +1,10 @@
 """Reports the files that native code or another process reads or writes, which raises no Python audit event.
 
-It wraps `torch.save`, safetensors and `dcp.async_save`, and tells the *tracker*, which records the script's saves for a
-restart. A wrapper also sees the saved value, so it can say whether the file `holds` weights or an optimizer's state.
+The *tracker* records the script's saves and loads, so that zrun can tell whether a restart has resumed. It learns of
+most files through audit events. This module wraps `torch.save`, safetensors and `dcp.async_save` to report the rest.
+
+While the tracker is paused, it ignores file events. `hooks.current()` then returns None, but `hooks.installed()` still
+returns the tracker.
 """
 
 import os
@@ -30,6 +33,7 @@ def install_torch(patches: Patches, rank: RankContext) -> None:
 
 def install_safetensors(patches: Patches, _rank: RankContext) -> None:
     patches.around("serialize_file", partial(_save, ("tensor_dict", "filename")))
+    # Reads matter only while the script may still resume from an earlier checkpoint.
     if (tracker := hooks.current()) is not None and tracker.resumption.awaits_read:
         patches.replace("safe_open", _reporting_reads)
 
@@ -71,10 +75,10 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
         # If the disk is full, zrun frees the space that it holds there, and the write is repeated.
         write = partial(room.retrying, write, file)
 
-    # While the tracker is `paused`, it ignores file events, so the write below is not reported twice.
     tracker = hooks.current()
     if tracker is None:
         return write()
+    # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
         with tracker.guard:
             _report_save(tracker, value, file)
@@ -82,6 +86,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
 
 
 def _report_save(tracker: Tracker, value: object, file: object) -> None:
+    """Tell the tracker that `value` is about to be written to `file`, which is a path or a stream."""
     path = real_path(file) or real_path(getattr(file, "name", None))
     # A stream without a name may be a member of a zip file that this thread has just created.
     archive = tracker.rank.part(Archives).behind(file) if path is None else None
@@ -90,13 +95,16 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
     if path is None or path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
         return
 
-    # Weights are recognized by having the shapes of the trained parameters.
+    # `holds` says whether the value has weights, an optimizer's state or both. Weights are recognized by their shapes.
     trained_shapes = {
         tuple(parameter.shape) for group in optimizer_steps_of(tracker.rank).optimized() for parameter in group
     }
     holds = file_types.contents_of(value, trained_shapes) if trained_shapes else None
+
+    # `kind` tells a possible checkpoint (STATE) from any other file.
     kind = file_types.kind_of_value(value, path)
     if archive is not None:
+        # The event is about the whole zip file, so it also counts what the earlier members hold.
         holds = archive.add(holds)
         kind = Kind.STATE if holds else kind
     tracker.report(FileEvent(Operation.WRITE, path, kind=kind, holds=holds))

@@ -58,6 +58,7 @@ def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
     present = _sizes_of(path)
     if present == sizes or not present.keys() <= sizes.keys():
         return False
+    # A file of another size may be the script's own, and must then stay. So it has to match the file being moved.
     differing = [name for name, size in present.items() if size != sizes[name]]
     return all(source and _is_cut_off_copy(path / name, Path(source, name)) for name in differing)
 

@@ -17,6 +17,7 @@ def optimizers() -> list[Any]:
 
 def models() -> list[Any]:
     """Return the modules that are not part of another one. It is slow."""
+    # A module on which `Module.__init__` has not run yet lacks `_modules`, and its `children()` would raise.
     modules = [module for module in _instances(sys.modules["torch"].nn.Module) if "_modules" in vars(module)]
     children = {id(child) for module in modules for child in module.children()}
     return [module for module in modules if id(module) not in children]
@@ -27,18 +28,19 @@ def _instances(kind: type) -> list[Any]:
 
 
 def optimized(source_optimizers: Iterable[Any]) -> dict[str, Any]:
-    """Return the tensors that these optimizers update, by position."""
+    """Return the tensors that these optimizers update, each once, under the keys "0", "1" and so on."""
     groups = (group for optimizer in list(source_optimizers) for group in getattr(optimizer, "param_groups", ()))
     tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}
     return {str(position): tensor for position, tensor in enumerate(tensors.values())}
 
 
 def adapter_behind(optimizer: Any) -> Any:
-    """Return the adapter of an engine, given the engine or what stands for it in the count of steps. Otherwise None."""
+    """Return the adapter of the engine that `optimizer` is or represents, or None for an ordinary optimizer."""
     from zrun.watch.objects.engines.registry import adapter_of  # it imports torch
 
-    reference = vars(optimizer).get("zrun_engine")
-    return adapter_of(optimizer if reference is None else reference())
+    # To count DeepSpeed's steps, zrun represents its engine by a dummy optimizer, which has a weak reference to it.
+    engine_reference = vars(optimizer).get("zrun_engine")
+    return adapter_of(optimizer if engine_reference is None else engine_reference())
 
 
 def real_optimizer(optimizer: Any) -> Any:
@@ -50,7 +52,7 @@ def real_optimizer(optimizer: Any) -> Any:
 
 
 def master_weights(optimizer: Any) -> list[Any]:
-    """Return the copies that an engine updates in the place of the parameters."""
+    """Return the copies that an engine updates in the place of the parameters, such as fp32 copies of bf16 weights."""
     adapter = adapter_behind(optimizer)
     if adapter is None or adapter.unsupported():
         return []
@@ -58,12 +60,14 @@ def master_weights(optimizer: Any) -> list[Any]:
 
 
 def weights_of(model: Any, *, trained_only: bool = False) -> dict[str, Any]:
-    """Return this rank's part of each parameter of a ModuleIndex, from where a snapshot reads it."""
+    """Return this rank's part of each parameter, by name. `model` is a ModuleIndex, zrun's listing of a module."""
     weights = {}
     for name, parameter in model.parameters.items():
         if trained_only and not parameter.requires_grad:
             continue
         weights[name] = parameter
+        # An engine may keep the data of many parameters in one flat tensor, a *partition*. The *segment* says where:
+        # with offset 100 and length 50, this rank's part of the parameter is partition[100:150].
         for partition, segment in model.segments.get(id(parameter), ()):
             if partition is not local_part(parameter):  # the parameter is a placeholder
                 weights[name] = local_part(partition).detach().flatten()[segment.offset :][: segment.length]

@@ -1,8 +1,11 @@
 """Decides which differences in the repeated steps count, for a plain script and for a framework.
 
-`RepeatedSteps` compares each step after a resume with its earlier record, part by part: the samples, the loss, the
-random generators and so on. It passes the result to `judge`, whose base version reports the first of the `changes`.
-Computed parts are compared only if they have an entry in `tolerances`.
+After a resume, a job repeats the steps between its save and the fault. `RepeatedSteps` compares each with its earlier
+record, part by part: the samples, the loss, the random generators and so on. Computed parts, such as the loss, are
+compared only if they have an entry in `tolerances`.
+
+It passes each comparison to `judge`. The base version returns a risk if `comparison.changes` lists a differing value,
+an agreement if the samples or the loss are identical, and otherwise None, which reports nothing.
 """
 
 from collections.abc import Sequence
@@ -21,11 +24,7 @@ _STATE_HINT: Final = "Check that no callback resets a part of the training's sta
 
 
 class ScriptSteps(RepeatedSteps):
-    """Judges the steps after a plain script's own resume, which counts as verified only if the loss was compared too.
-
-    Most scripts restore no random generator, and many need none. So a generator that differs is reported only if each
-    recorded step has drawn from it, and the loss is not identical.
-    """
+    """Judges the steps after a plain script's own resume from step `resumed`."""
 
     def __init__(
         self, rank: RankContext, resumed: int, records: dict[int, StepRecord], attempts: Sequence[int], tolerance: float
@@ -37,20 +36,25 @@ class ScriptSteps(RepeatedSteps):
         """It takes two recorded steps to see which generators the script draws from."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
-        has_loss = Part.LOSSES in comparison.compared
-        is_identical = Part.LOSSES in comparison.identical
-        if is_identical or not has_loss:
+        is_loss_compared = Part.LOSSES in comparison.compared
+        is_loss_identical = Part.LOSSES in comparison.identical
+        # Most scripts restore no random generator, and many need none. So other random numbers count only if the loss
+        # was compared and is not exactly as before.
+        if is_loss_identical or not is_loss_compared:
             comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
 
-        is_conclusive = comparison.changes or is_identical or (has_loss and self._knows_draws)
+        # Equal samples alone do not verify a resume. The loss must be identical, or else within its tolerance while the
+        # generators could be checked too. A difference is always reported.
+        is_conclusive = comparison.changes or is_loss_identical or (is_loss_compared and self._knows_draws)
         return super().judge(comparison) if is_conclusive else None
 
 
 class FrameworkRepeats(RepeatedSteps):
-    """After a resume under Trainer or Lightning. zrun does not see their loss, so it compares what the loss depends on.
+    """Judges the steps after a resume under Trainer or Lightning.
 
-    The weights and moments count only `from_own_state`. Those of the framework's checkpoint have a check of their own,
-    which allows for a save in 16 bits.
+    zrun does not see their loss, so it compares what the loss depends on. That includes the weights and the optimizer's
+    moments only after a resume from zrun's own state. A framework's checkpoint has a separate check of those, which
+    allows for a save in 16 bits.
     """
 
     def __init__(
@@ -66,6 +70,7 @@ class FrameworkRepeats(RepeatedSteps):
         self.tolerances = dict.fromkeys(_STATE_PARTS if from_own_state else [Part.SCALER], STATE_TOLERANCE)
 
     def judge(self, comparison: StepComparison) -> Result | None:
+        # `causes` lists the parts that differ.
         if Part.WEIGHTS in comparison.causes:
             self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
             return FoundRisk(Risk.WEIGHTS_DIFFER, "after the resume, the first update has other weights", _STATE_HINT)
@@ -73,24 +78,23 @@ class FrameworkRepeats(RepeatedSteps):
             what = "after the resume, the first update has another momentum or other state of the optimizer"
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, what, _STATE_HINT)
 
-        # Other draws are no news if the batches may have another size, or if the resume is known not to be exact.
+        # Other random numbers are to be expected if the samples could not be compared, because the batches may then
+        # have another size. The same holds if the resume was already reported as inexact.
         if Part.SAMPLES not in comparison.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
             comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
         return super().judge(comparison)
 
 
 def _first_steps(records: dict[int, StepRecord], resumed: int) -> dict[int, StepRecord]:
-    """Return the records of the first steps, with only those generators that each of them has drawn from.
-
-    A generator whose state is equal in two successive records was not drawn from. A single record cannot show that, so
-    it keeps no generator. Only the first step keeps its `_STATE_PARTS`.
-    """
+    """Return the records of the first STEPS steps after `resumed`, without the values that must not be compared."""
     records = {step: records[step] for step in range(resumed + 1, resumed + STEPS + 1) if step in records}
     for step, record in records.items():
         if step > resumed + 1:
             for part in _STATE_PARTS:
                 record.parts.pop(part, None)
 
+    # Keep only the generators that every step has drawn from. One whose state is equal in two successive records was
+    # idle. A single record cannot show that, so it keeps no generator.
     generator_states = [record.parts.pop(Part.GENERATORS, {}) for record in records.values()]
     idle_generators = {
         name for state, following in pairwise(generator_states) for name in state if state[name] == following.get(name)

@@ -1,8 +1,8 @@
 """Schedules the audit's checks within a Session's loop and reports their risks.
 
-The audit warns early that a resume would not be exact. It looks for state that changes but is not saved (`changes`),
-for optimizers that the Session does not know (`unregistered`), and for ranks that disagree about the data. After a
-resume, it also compares the repeated steps with the previous attempt.
+The audit warns early that a resume would not be exact. It looks for state that changes but is not saved, for optimizers
+that the Session does not know, and for ranks that disagree about the data. It also measures some steps, so that an
+attempt that repeats them after a resume can compare.
 
 A *capture* is the listing of the state for a snapshot or checkpoint, and a *scan* is one look at all attributes.
 
@@ -42,7 +42,10 @@ from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 
 _SCAN_COST_PER_STEP: Final = 1
-"""Sets the steps between scans without a capture. Counting work, not time, makes all ranks pause in the same step."""
+"""The work that scans between captures may take per step. A scan that costs 800 is thus repeated after 800 steps.
+
+The cost is a weighted count of what a scan visits. Unlike a time, that makes all ranks pause in the same step.
+"""
 _FIRST_STEPS: Final = 32
 _STEPS_AFTER_CAPTURE: Final = 2
 _MEASURE_EVERY_S: Final = 1.0
@@ -77,15 +80,20 @@ class Audit:
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
 
+        # The recorder stores each measurement for the next attempt. It also passes it to `_compare`, where `_repeats`
+        # checks it against the previous attempt's.
         self._recorder = StepRecorder(context, StorageThread())
         self._recorder.listener = self._compare
         self._repeats = SessionSteps(
             context, step, self._earlier_records(), train_state.loader, on_device=self._on_device
         )
         self._reported_step = step
+        """The latest step whose loss was recorded."""
 
+        # `Inputs` samples the arguments of a step's first forward pass. Modules that are only extra state are left out.
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
         self._inputs = Inputs(models, self._record_input, self._repeat_guard)
+
         # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
@@ -112,14 +120,16 @@ class Audit:
     def _measure_batch(self, step: int, batch: Any) -> None:
         """Measure the batch. If steps are fast, measure only those that a resume is likely to repeat first."""
         now = time.monotonic()
-        likely = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
-        if likely or now - self._measured_at >= _MEASURE_EVERY_S:
+        # A resume continues from a save: the one that this attempt began with, or a later one, which causes a scan.
+        is_likely_repeated = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
+        if is_likely_repeated or now - self._measured_at >= _MEASURE_EVERY_S:
             self._measured_steps.append(step)
             self._measured_at = now
             if self._train_state.loader is not None:
                 self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
             self._inputs.step_begun(step)
         elif self._train_state.loader is None and not self._on_device:
+            # Only the model's input is measured here.
             # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
             self._inputs.step_begun(step)
 
@@ -180,6 +190,7 @@ class Audit:
         self._recorder.add(step, {Part.SAMPLES: {"input": value}})
 
     def _compare(self, measured: StepRecord) -> None:
+        """Compare a measurement with the previous attempt's. A risk is queued, and an agreement is reported at once."""
         for finding in self._repeats.compare_values(measured):
             if isinstance(finding, FoundRisk):
                 self._risks.append(finding)
@@ -187,7 +198,10 @@ class Audit:
                 finding.report(self._context)
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
-        """Scan for unsaved changes. `values` are those of a capture, or None for a scan between captures."""
+        """Scan for unsaved changes.
+
+        A capture passes its `values`, and why it has `omitted` others. A scan between captures has neither.
+        """
         self._steps_since_scan = 0
         self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
         if self._changes is not None:
@@ -197,6 +211,7 @@ class Audit:
         """Do what a save does, short of copying. The results are dropped, because only the errors matter."""
         try:
             for shard in self._train_state.flatten()[0]:
+                # This raises for a tensor that a checkpoint cannot hold, and `encode` does so for any other value.
                 dtype_name(dense(shard.local).dtype, shard.name)
             encode(dict(run_state), "run.state")
         except CheckpointError as error:

@@ -71,6 +71,7 @@ def find_nested_places(loaders: list[Any], known: Places) -> Places:
         return {}
 
     seen = {id(vars(owner)[name]) for owner, name in known.values()}
+    # A place needs an owner and an attribute, so one stand-in owns them all. Their states are set in place.
     owner = SimpleNamespace(**held)
     prefix = f"nested.{current_rank().world_size}"
     return {f"{prefix}.{name}": (owner, name) for name, generator in held.items() if id(generator) not in seen}

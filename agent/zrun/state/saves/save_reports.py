@@ -94,6 +94,7 @@ class SaveReports:
         )
 
     def misfit(self, misfits: list[str]) -> None:
+        """Report the changes to the model's parameters that would keep a restarted script from loading a save."""
         if not self._training.uses_session:  # its audit reports this
             self._context.report_risk(
                 "model-changed",

@@ -1,12 +1,7 @@
 """Restores and saves zrun's own checkpoints, and reports them to the agent.
 
 All ranks request a save between two steps. It is written in the background, and the next save waits for it. A failed
-save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed. A framework's training
-with the automatic interval has no such limit, because it would lose its snapshots too.
-
-The Checkpointer does the reading and writing, and the *memory tier* takes the snapshots. A *fingerprint* has the facts
-that a checkpoint must match to be restored, such as the seed. *Frozen* tensors, which training does not change, may be
-left out of a save.
+save is reported at once and training continues, until FAILURES_IN_A_ROW saves have failed.
 """
 
 import threading
@@ -61,9 +56,9 @@ Reusable = Callable[[], tuple[CapturedState | None, HostCopy | None]]
 class CheckpointManager:
     """One rank's checkpoints in `directory`. The rank and world size are those of the default process group.
 
-    It adds policy to a Checkpointer: when a save is due, how failures count, and what the agent is told. StateSaver
-    calls `restore` or `adopt`, and then `initial`. After each step it asks `due`, and if the ranks have `agreed`, calls
-    `save` or `save_now`. `finish` or `abandon` ends the training.
+    A Checkpointer does the reading and writing. This class adds the policy: when a save is due, how failures count, and
+    what the agent is told. StateSaver calls `restore` or `adopt`, and then `initial`. After each step it asks `due`,
+    and if the ranks have `agreed`, calls `save` or `save_now`. `finish` or `abandon` ends the training.
 
     One save goes through three steps, and only one is in flight at a time:
 
@@ -89,10 +84,14 @@ class CheckpointManager:
         self.on_end: Callable[[SaveOutcome], object] | None = None
         """Called in the background once the outcome of a save has been reported."""
         self._claimed = False
+        """Whether this manager has written the attempt's fencing token."""
         self._train_state = train_state
         self._rank = rank
         self._fingerprint: dict[str, Any] = {}
+        """The facts about the training that a checkpoint must match to be restored, such as its global batch."""
+
         self._saved_step: int | None = None
+        """The step that is known to be on disk, and so need not be saved again."""
         self._lacks_own_checkpoint = True
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
@@ -110,6 +109,7 @@ class CheckpointManager:
         self._reports = SaveReports(context, self._directory, rank)
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
         self._previewed: Progress | None = None
+        """The step and position of the state that `preview` has found, if any."""
         self._stage: tuple[int, int] | None = None
         """This rank's pipeline stage and the number of stages, or None unless the ranks hold different stages."""
 
@@ -134,22 +134,26 @@ class CheckpointManager:
             finite_loss=recorder_of(context).finite_loss,
         )
         self.frozen = FrozenSaves(context, self._checkpointer)
+        """Decides whether a save may omit the frozen tensors, which training does not change."""
 
         if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpointer.roll_back(settings.rollback_step)
         self._consensus = self._checkpointer.consensus
         self.unshared = self._checkpointer.unshared
         """Whether the nodes do not all see the same checkpoint directory."""
+
         self._training_thread = threading.get_ident()
+        # The agent writes this rank's memory budget to the heartbeat block, from which `allowance` reads it.
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)
+
         self._cadence: EverySteps | Countdown = EverySteps(settings.save_every_steps)
         # Clocks differ between ranks, so rank 0's decides at which step the time is up.
         if settings.save_every_auto or settings.save_every_s:
             self._cadence = Countdown(self._clock.left_s, self._consensus.broadcast_from_rank_zero)
 
     def take_over(self, previous: "CheckpointManager") -> None:
-        """Replace a manager of this process, whose connections are closed."""
+        """Continue in the place of an earlier manager of this process, whose connections to the ranks are closed."""
         self._claimed = previous._claimed  # noqa: SLF001 - of this class
         self._previewed = previous._previewed  # noqa: SLF001
         self._checkpointer.take_over(previous._checkpointer)  # noqa: SLF001
@@ -166,7 +170,7 @@ class CheckpointManager:
         return self._previewed
 
     def detect_stages(self, data_rank: int) -> bool:
-        """Return whether ranks hold different parts of the model. Collective; call it before `restore`."""
+        """Return whether the ranks hold different pipeline stages. Collective; call it before `restore`."""
         if self._consensus.world_size > 1:
             index, count = stages.find_stage(self._train_state, data_rank, self._consensus)
             self._stage = (index, count) if count > 1 else None
@@ -175,10 +179,12 @@ class CheckpointManager:
     def restore(self, fingerprint: dict[str, Any], total: int | None) -> RestoreResult:
         """Load the newest state that all ranks agree on, if any, and fence off older attempts. Collective.
 
-        Raises CheckpointError on rank 0 if the disk has no space for one checkpoint.
+        `total` is the planned number of steps. Raises CheckpointError on rank 0 if the disk has no space for one
+        checkpoint.
         """
         context = self._context
         settings = self._settings
+        # A framework saves here, but not through this manager. So this one belongs to a Session that has come too late.
         if self._training.saves_for_framework and not self._claimed:
             raise UsageError(
                 "Session was imported after Trainer or Lightning had begun to use this job's checkpoints",
@@ -200,6 +206,8 @@ class CheckpointManager:
             self._in_memory = restored.tier == "memory"
             self._from_other_run = restored.tier == "disk" and not restored.own
             self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
+            # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
+            # checkpoint, whose step the coordinator passes as `committed`.
             disk_step = (context.settings.committed or 0) if self._in_memory else progress.step
             self._clock.resumed(progress.step, disk_step)
 
@@ -207,6 +215,7 @@ class CheckpointManager:
             keep = Retention(settings.keep_last, settings.keep_every_steps, total)
             resumed = progress is not None
             fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
+            # If the checkpoints seem to fit, a Session checks that again with the real size of each save.
             self._reports.retention_to_check = keep if fits and self._training.uses_session else None
 
         self.claim(progress.step if progress else 0)
@@ -219,13 +228,14 @@ class CheckpointManager:
         A checkpoint of a whole model, or of zrun 0.1.0, has no stage in its names. The stage is then set only after the
         load, for later saves.
         """
-        by_stage = self._previewed is None or self._previewed.strategy == stages.STRATEGY
-        if self._stage is not None and by_stage:
+        has_stage_names = self._previewed is None or self._previewed.strategy == stages.STRATEGY
+        if self._stage is not None and has_stage_names:
             self._train_state.set_stage(*self._stage)
         restored = self._checkpointer.restore(self._train_state, self._settings.resume, self._fingerprint)
-        if self._stage is not None and not by_stage:
+        if self._stage is not None and not has_stage_names:
             self._train_state.set_stage(*self._stage)
         if restored.progress is not None and restored.progress.step:
+            # A pipeline stage starts with an extra forward pass to infer shapes, whose effects a resume must undo.
             stages.isolate_shape_inference()
         return restored
 
@@ -236,7 +246,10 @@ class CheckpointManager:
         self._stage = None
 
     def adopt(self, fingerprint: dict[str, Any], step: int, *, claims: bool) -> None:
-        """In the place of `restore`: continue from the live state, which is that of `step`. Collective."""
+        """In the place of `restore`: continue from the live state, which is that of `step`. Collective.
+
+        Without `claims`, the saves of earlier attempts stay valid until the caller calls `claim`.
+        """
         self._fingerprint = fingerprint
         self._in_memory = False
         if self._stage is not None:
@@ -251,11 +264,11 @@ class CheckpointManager:
         if not self._claimed:
             self._checkpointer.claim(step)
             self._claimed = True
-            # Only a Session's fingerprint has no id of a training.
+            # A framework's fingerprint is {"training": ID}. A Session's has no such key.
             self._training.saves_for_framework = "training" in self._fingerprint
 
     def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
-        """The memory tier that goes with these checkpoints. Call it after `restore`. Collective."""
+        """Return the object that takes the snapshots after step `resumed`. Call it after `restore`. Collective."""
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
         origin = CopyOrigin(
@@ -274,13 +287,8 @@ class CheckpointManager:
         )
 
     def initial(self, progress: Progress) -> None:
-        """Save the starting state. Collective.
-
-        Large state is only copied now, and written once the first step no longer needs the cores. The exception is
-        another run's checkpoint, which may be gone by the next attempt.
-
-        Raises CheckpointError if a Session could never save.
-        """
+        """Save the starting state. Collective. Raises CheckpointError if a Session could never save."""
+        # Without a shared directory, the first node writes everything. It can do so only if the state is replicated.
         self._memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
         if self._memory_only:
             error = first_node.refusal()
@@ -293,15 +301,19 @@ class CheckpointManager:
         if not (self._lacks_own_checkpoint and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
+            # The state is copied now, but the write is held back, so that it takes no cores from the first step.
             if not self._request(progress, hold_s=_HELD_S):
                 return
+            # Write at once if that is quick, or if the source is another run's checkpoint, which may be deleted.
             if self._from_other_run or max(self._consensus.numbers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES:
                 self._wait_and_record()
 
     def due(self, step: int, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
         """Return whether a periodic save is due. Call once at the end of each step, on every rank.
 
-        An automatic one may come `lead_s` early, which must be equal on all ranks.
+        The arguments after `step` matter only for the automatic interval. `find_other_save` looks for a checkpoint that
+        the script or its framework has written, which postpones zrun's. A save may come `lead_s` early, so that it can
+        be written from this step's snapshot. `lead_s` must be equal on all ranks.
         """
         if self._memory_only:
             return False
@@ -318,13 +330,15 @@ class CheckpointManager:
                 is_retained_step = EverySteps(settings.keep_every_steps).due(step)
             may_be_due = self._cadence.due(step) or lead_s > 0
             return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_retained_step
+
         if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
             self._reports.warn_on_rank_zero(warning)
         return self._cadence.due(step)
 
     def _is_still_due(self, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
-        """Look for another save only once the time is up, because that reads its files. Collective."""
+        """Return whether the time is up, counting from a checkpoint of the script if that is newer. Collective."""
         with in_phase(self._context, Phase.SAVE):
+            # The search reads files, so it is made only if zrun would otherwise save.
             if self._rank == 0 and self._clock.is_due(lead_s) and (other_save := find_other_save()) is not None:
                 self._clock.other_saved(other_save)
             return bool(self._consensus.broadcast_from_rank_zero(self._clock.is_due(lead_s)))
@@ -440,6 +454,7 @@ class CheckpointManager:
         return saved
 
     def _count_failure(self, error: CheckpointError) -> None:
+        # With the automatic interval, a framework keeps trying. Giving up would cost it its snapshots too.
         if self._training.saves_for_framework and self._settings.save_every_auto:
             return
         self._failures += 1

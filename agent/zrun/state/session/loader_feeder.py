@@ -45,6 +45,7 @@ class LoaderFeeder(Feeder):
         self._shares: Generator[Share, None, None] | None = None
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:  # noqa: ARG002
+        """Give the Loader its data-parallel rank. Return the facts that a checkpoint must match to be restored."""
         loader = self.loader
         self._rank = rank
         self._script_seed = torch.initial_seed()
@@ -55,12 +56,13 @@ class LoaderFeeder(Feeder):
         return {"data": loader.fingerprint(), "global_batch": loader.global_batch, "order": loader.order}
 
     def seek(self, progress: Progress | None) -> None:
-        """Skip the batches that this job has quarantined, and those inherited from another run's checkpoint."""
+        """Move the Loader to the restored `progress`, or to the start, and tell it which batches to skip."""
         cursor = progress.cursor if progress is not None else DataCursor()
         # "skip" has the quarantined batches, and "ended" the [batches, samples] of a stream's completed epochs.
         saved_facts = cursor.get("data") or {}
         if progress is not None:
             self.skipped = list(progress.quarantined)
+            # From another job's checkpoint, inherit all that it skipped. This job's own saves then carry that list on.
             is_same_job = cursor.get("job") == env.get(env.JOB)
             self._inherited = list(cursor.get("inherited", []) if is_same_job else saved_facts.get("skip", []))
 
@@ -69,11 +71,13 @@ class LoaderFeeder(Feeder):
             for batch in sorted({*self._inherited} - {*quarantined})[:_MAX_WARNINGS]:
                 self._context.warn(f"batch {batch} is skipped: the run that wrote this checkpoint had found it bad")
 
+        # "ordinal" is the saved value of `done`. Without it, each step is taken to have used one batch.
         done = cursor.get("ordinal", progress.step if progress is not None else 0)
         self.loader.seek(done, {*quarantined, *self._inherited}, saved_facts.get("ended", ()))
         self._write_data_file()
 
     def cursor_later(self) -> Callable[[], DataCursor]:
+        """Return a function that builds the present position's cursor when a save needs it, even after more reads."""
         return partial(self._cursor, self.loader.done)
 
     def _cursor(self, done: int) -> DataCursor:
@@ -85,8 +89,10 @@ class LoaderFeeder(Feeder):
 
     @property
     def position(self) -> tuple[int, int]:
+        """The epoch, and the number of its batches that are done."""
         if length := self.length:
             return divmod(self.loader.done, length)
+        # A stream's epochs may differ in length.
         return self.loader.epochs_ended, self.loader.done - sum(batches for batches, _ in self.loader.facts().ended)
 
     def upcoming(self) -> BatchId | None:
@@ -95,22 +101,22 @@ class LoaderFeeder(Feeder):
     def begin_epoch(self, number: int) -> None:  # noqa: ARG002
         """Seed the code between epochs, unless `rng: stream` leaves the generators to the script.
 
-        The seed derives from the script's own, so it is equal on all ranks only if that is. The negative step number
-        keeps it apart from the seed of any step.
+        The seed derives from the script's own, so it is equal on all ranks only if that is.
         """
         if self._context.settings.rng != "stream":
+            # Epochs 0, 1, ... are seeded like steps -2, -3, ... of rank 0, so they share no seed with a real step.
             rng.seed_step(self._script_seed, 0, -2 - self.position[0])
 
     def end_epoch(self, epoch: int, step: int) -> None:
         end = (epoch + 1) * len(self.loader)
         if self.loader.done < end:
             # The script has left the epoch early, or only quarantined batches remain. Jump to its end.
-            skip = self.loader.facts().skip
-            for batch in skip:
+            quarantined = self.loader.facts().skip
+            for batch in quarantined:
                 if self.loader.done < ordinal_of(batch) <= end:
                     self._record_skipped(batch, step + 1)
             self.close()
-            self.loader.seek(end, skip)
+            self.loader.seek(end, quarantined)
 
     def close(self) -> None:
         shares = self._shares

@@ -38,8 +38,10 @@ def abort_communicators(rank: RankContext) -> None:
             return
         time.sleep(_SETTLE_S)
         if dist.is_initialized():
+            # Keep the groups from being freed, because the destructor of a gloo group can deadlock.
             for group in list(dist.distributed_c10d._world.pg_names):  # noqa: SLF001 - torch has no public list
                 leak_group(group)
             dist.distributed_c10d._abort_process_group()  # noqa: SLF001 - nor a public abort of all groups
     finally:
+        # The agent delays the kill while this flag is set.
         rank.lower_flag(Flag.DEVICE_COLLECTIVES)

@@ -85,6 +85,7 @@ class Consensus:
                 )
             return message[len(label) :]
 
+        # On this event, watch/errors/cleanup.py records any exception in flight before the exchange affects a peer.
         sys.audit("zrun.meeting")
         with nullcontext() if self._background else meeting(self._channel_number):
             message = combine([own, *(receive(subtree.start) for subtree in self._children)]) if self._children else own

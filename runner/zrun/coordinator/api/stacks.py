@@ -29,6 +29,7 @@ def newest(folder: RunFolder) -> dict[str, Any] | None:
     if not _is_real_dir(directory):
         return None
     for name in sorted((entry.name for entry in directory.iterdir() if _TAKEN.fullmatch(entry.name)), reverse=True):
+        # Accept an incident's layout too, which has the files in a subfolder.
         by_rank = read(directory / name / "stacks") or read(directory / name)
         if by_rank:
             return {"taken": name, "ranks": by_rank, "groups": groups(by_rank)}

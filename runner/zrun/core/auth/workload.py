@@ -26,6 +26,7 @@ class Workload:
         """Return the workload to which a credential is confined, if any."""
         if grant is None or grant.scope is not Scope.WORKLOAD:
             return None
+        # The token's `job` field is NAME_UID. The name is a DNS label, so it has no underscore.
         name, _, uid = grant.job.partition("_")
         return cls(name, uid)
 
@@ -44,4 +45,5 @@ class Workload:
         return index.isdigit() and node == self.node(index)
 
     def owns_job(self, job: str) -> bool:
+        """Return whether a job's id, which has the form NAME-SUFFIX, has this workload's name."""
         return job.rpartition("-")[0] == dns_label(self.name)

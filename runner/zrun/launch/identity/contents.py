@@ -1,7 +1,7 @@
-"""Digests of the files and folders that are identified by their content. All functions raise OSError.
+"""Digests the files and folders that a launch names. The functions `of_file` and `of_folder` raise OSError.
 
-A temporary settings file has another name each time, so reading.py compares what is in it. `without_ports` masks the
-ports in a text, which may differ too.
+To resume a run, zrun must recognize a repeated launch. But a temporary settings file has another name each time, so
+reading.py compares what is in it. `without_ports` masks the network ports in a text, which may differ too.
 
 `is_being_written` recognizes a file whose content is still changing, and so identifies nothing.
 """

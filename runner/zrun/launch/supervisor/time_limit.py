@@ -30,14 +30,7 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     """Return how long to wait before asking for a save, or infinity if none is called for now.
 
     `left_s` is the time until the allocation ends. `asked_left_s` is how long before that end this attempt was last
-    asked to save, or infinity if it never was.
-
-    A save gets twice its measured time, because another may be in progress. Until one has been measured it gets
-    `grace_s`, and is repeated nearer to the end if it proves quick. In a short allocation, it waits for half of the
-    training time if it can, so that there is something to save.
-
-    For example, with steps of 5 s and a measured save of 60 s, the *lead* is 2 * 5 + 2 * 60 + 10 = 140 s. The save is
-    requested that long before the end, unless one was already requested within 1.5 leads of the end.
+    asked to save, or infinity if it never was. `grace_s` is the time to allow for a save until one has been measured.
     """
     ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
     if status["state"] != "RUNNING" or not any(rank["can_save"] for rank in ranks):
@@ -49,14 +42,19 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     step_s = trained_s / max(1, steps)  # with evaluations and the script's own saves
     save_s = max((checkpoint["seconds"] or 0.0 for checkpoint in status["checkpoints"]), default=0.0)
 
+    # The save is normally requested `lead_s` before the end. It gets twice its measured time, because another may be
+    # in progress. With steps of 5 s and a save of 60 s, the lead is 2 * 5 + 2 * 60 + 10 = 140 s.
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
     finishes_in_time = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
+    # Ask again only if the first request was far too early, as when the save proved much quicker than `grace_s`.
     if finishes_in_time or asked_left_s <= 1.5 * lead_s:
         return math.inf
 
-    # Halfway is when the attempt has trained for as long as it has left. The last chance leaves one step and one save.
     until_lead_s = left_s - lead_s
+    # In a short allocation, the lead may begin before there is much to save. So also wait until the attempt has trained
+    # for as long as it has left: with 20 s trained and 120 s left, that is in 50 s.
     until_halfway_s = (left_s - trained_s) / 2
+    # That wait must leave time for one step and one save, which in the example cuts it to 120 - 5 - 60 - 10 = 45 s.
     until_last_chance_s = left_s - step_s - save_s - SLACK_S
     return max(until_lead_s, min(until_halfway_s, until_last_chance_s))
 
@@ -70,6 +68,7 @@ class TimeLimitWatch:
         self._spec = read_spec(folder)
         self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec["observe"] else math.inf
         self._end = time.monotonic() + slurm_job.first_seconds_left()
+        """The monotonic time at which the allocation ends. It is infinite if that is unknown, or without a limit."""
         self._asked_at: dict[int, float] = {}
         """The monotonic time at which each attempt was last asked to save."""
 
@@ -84,11 +83,11 @@ class TimeLimitWatch:
             with suppress(ZrunError):  # the coordinator is starting, or the job has ended
                 wait_s = self._save_if_due(now)
 
-        # Look more often as the end comes nearer, and while it is unknown.
         shortest_s, longest_s = POLL_S
         if left_s is None and self._end == math.inf:
+            # Slurm has not told the end yet, and it may be near.
             longest_s /= 5
-        # `abs`, because Slurm's OverTimeLimit lets a job run past its end.
+        # Look more often as the end comes nearer. `abs` is needed because OverTimeLimit lets a job run past its end.
         self.due = now + max(shortest_s, min(wait_s, abs(self._end - now) / 10, longest_s))
 
     def _save_if_due(self, now: float) -> float:

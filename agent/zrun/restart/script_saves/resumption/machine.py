@@ -93,7 +93,18 @@ WARMING_UP: Final = STEPPED & UNDECIDED
 
 
 class ResumeMachine:
-    """Takes each event in `handle`, moves along `TRANSITIONS`, and returns the actions to carry out."""
+    """Takes each event in `handle`, moves along `TRANSITIONS`, and returns the actions to carry out.
+
+    Some actions are questions, which shell.py answers with a further event. A script that never loads meets them all:
+
+        action                  question                                    answer
+        AssessLaterLoad         May the script still load a checkpoint?     LaterLoadAssessed
+        PrepareDecision         Has another rank loaded one meanwhile?      LoadSeen if so, and then DecisionDue
+        FindIgnoredCheckpoint   Was there one to load?                      CheckpointIgnored if so
+        SeekAnotherWay          Could a restart make the script load it?    StartOverRefused or StartOverAccepted
+
+    During a warm-up, `WatchNextUpdate` has the script's reads examined again, and leads to the event `UpdateBegins`.
+    """
 
     def __init__(self) -> None:
         self.state = ResumeState.SET_UP
@@ -136,22 +147,25 @@ class ResumeMachine:
             case events.StartOverAccepted():
                 self._move(Trigger.GIVE_UP)
                 return [actions.ReportStartOver(event.path, event.advice)]
-            case events.DecidedByOthers():
+            case events.DecidedByOthers():  # this is a worker of the script, and earlier processes have decided
                 self._move(Trigger.DECIDE)
                 return [actions.StopWatching()]
 
     def _move(self, trigger: Trigger) -> None:
-        # Any thread may report a file. Python could switch threads at a call such as `get`, and lose a transition.
+        # Events come from any thread. With `TRANSITIONS.get(...)`, Python could switch threads at the call, between the
+        # read of `state` and its assignment, and another thread's transition would be lost.
         if (self.state, trigger) in TRANSITIONS:
             self.state = TRANSITIONS[self.state, trigger]
 
     def _judge_reads(self, event: events.ReadsExamined) -> list[Action]:
         """Decide whether the script has loaded what it has read."""
-        is_late = self.state in STEPPED
+        has_stepped = self.state in STEPPED
         # A reference is a sample of the weights from the save, against which a load can be confirmed.
         has_reference = event.resume is not None and bool(event.resume.candidates)
-        if is_late and not has_reference and not event.is_told_to_load:
-            return []  # nothing can show that this read was a load
+        if has_stepped and not has_reference and not event.is_told_to_load:
+            # After the first step, a script may read a checkpoint for other purposes. The read counts only if the
+            # weights can confirm it, or if zrun has told the script to load, by a checkpoint or by `restart.args`.
+            return []
 
         # The script has read the file, but may not have applied it yet. Neither accept the read nor fail, but wait.
         if event.weights_differ:
@@ -159,11 +173,12 @@ class ResumeMachine:
             return []
 
         self._unconfirmed = None
-        if is_late:
+        if has_stepped:
             return [actions.AcceptReads(has_reference), *self._confirm_late_load()]
         return [actions.AcceptReads(has_reference)]
 
     def _confirm_late_load(self) -> list[Action]:
+        """Decide that the script has resumed, without waiting for the rest of the warm-up."""
         self._move(Trigger.LOAD)
         self._move(Trigger.DECIDE)
         return [actions.StopWatching(), actions.RecordLateLoad()]
@@ -185,7 +200,8 @@ class ResumeMachine:
     def _decide(self, event: events.DecisionDue) -> list[Action]:
         """Conclude whether the attempt has resumed. A later read changes nothing."""
         if self._unconfirmed is not None and (self.state in LOADED or event.is_told_to_load):
-            # The read was meant as a resume, so it is for the verifier to report weights that still differ.
+            # The script was meant to resume and has read a checkpoint, but still has other weights. Count that as a
+            # resume, so that the verifier reports the wrong weights.
             return [*self._confirm_late_load(), actions.VerifyNow(self._unconfirmed)]
 
         self._move(Trigger.DECIDE)
@@ -194,6 +210,7 @@ class ResumeMachine:
         return [actions.StopWatching(), actions.FindIgnoredCheckpoint(event.occasion)]
 
     def _start_over(self, event: events.CheckpointIgnored) -> list[Action]:
+        """Refuse or accept that the script trains from the beginning, although it had a checkpoint."""
         self.has_started_over = True
 
         # The rank that wrote the file acts for all. A rank that is about to save acts too, because it cannot wait.

@@ -1,7 +1,8 @@
 """Takes over the launcher of Lightning and Fabric, which makes its own process rank 0 and starts the others.
 
-Usually that process is the only rank of a job, as in `zrun python fit.py`. It then goes on, and the others are added to
-its job. If there is an obstacle to that, all ranks run the script from its first line, as a new job.
+Say that `zrun python fit.py` creates a Trainer with four devices. So far, that process is the only rank of its job.
+Usually it goes on as rank 0, and the three processes that Lightning starts are added to the same job. If that is
+impossible, the process is replaced by a new job of four ranks, which all run the script from its first line.
 """
 
 import sys
@@ -25,11 +26,13 @@ own_ranks: Final[list["OwnRanks"]] = []
 
 
 def hook(hooks: Patches) -> None:
-    # `launch` leaves the launcher here to tell `start_children` that its processes become ranks of this job.
+    # Lightning's `launch` calls `_call_children_scripts`. The first hook decides, and puts the launcher in this list to
+    # tell the second that the children become ranks of this job.
     accepted_launchers: list[Any] = []
 
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         with Guard("the take-over of this launch", warn):
+            # The folder exists only below a command that zrun runs. Ranks are added once, even with a second `fit`.
             if (folder := CommandFolder.from_env()) and not has_added_ranks() and _needs_ranks(launcher):
                 if obstacle := _find_obstacle(launcher, folder):
                     _start_again(launcher, obstacle)  # does not return
@@ -58,7 +61,10 @@ def _needs_ranks(launcher: Any) -> bool:
         return False
     if not cluster.creates_processes_externally:
         return True
-    # Lightning expects another launcher to have started the ranks, but there may be only one process per node.
+
+    # Lightning will start no ranks, because it expects a launcher such as srun to have done so. zrun steps in if that
+    # launcher has started only one process per node. But if the script wants just one per node, and torchrun or srun
+    # has started it, then this process is a rank already.
     is_rank_already = False
     if launcher.num_processes == 1:
         is_rank_already = bool(env.get("TORCHELASTIC_RUN_ID")) or script_start.is_one_of_srun_tasks()
@@ -66,7 +72,10 @@ def _needs_ranks(launcher: Any) -> bool:
 
 
 def _find_obstacle(launcher: Any, folder: CommandFolder) -> str:
-    """Return why this process cannot stay rank 0, or ""."""
+    """Return why this process cannot stay rank 0, or "" if it can.
+
+    The text completes the message "the script runs again from its first line, because ...".
+    """
     context = folder.context()
     if launcher.num_nodes > 1 or context.nodes is not None:
         return "its job has several nodes"
@@ -85,11 +94,14 @@ def _start_again(launcher: Any, why: str) -> None:
     The ranks get the variables that the script has set, as they would under Lightning. These are passed apart from the
     original environment: they may be new each time, and so must not decide which earlier run the launch resumes.
     """
-    variables = script_start.recorded().variables
+    variables_at_start = script_start.recorded().variables
+    # zrun sets the reserved variables for each rank, and extends PYTHONPATH and LD_PRELOAD, so these are left out.
     inherited = {
         name: value
         for name, value in env.snapshot().items()
-        if value != variables.get(name) and not env.is_reserved(name) and name not in ("PYTHONPATH", "LD_PRELOAD")
+        if value != variables_at_start.get(name)
+        and not env.is_reserved(name)
+        and name not in ("PYTHONPATH", "LD_PRELOAD")
     }
     print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
     script_start.run_again(_torchrun_options(launcher), inherited, is_task=False)

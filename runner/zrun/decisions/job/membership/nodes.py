@@ -1,29 +1,17 @@
 """Tracks a job's nodes and decides when their workers are certainly gone.
 
-A report holds the complete state of a node, from one incarnation of its agent. Silence proves nothing until the lease
-expires, and for a single-node job not even then; see `restart.fence`.
+A job may restart only once its old ranks have ended. A node normally reports that. If it falls *silent* instead, so
+that its lease expires, the coordinator must infer what its agent has done. An agent that loses the coordinator stops
+its ranks, unless all its peers reply that they have lost it too. For example, in a job on nodes a and b:
 
-The rules mirror the agents' own. An agent that loses the coordinator stops its ranks if a peer still reaches the
-coordinator or does not respond. If all nodes fall silent together, they may be behind a failed switch, still reach each
-other and correctly continue training. Ranks that complete collectives together renew their leases too; see leases.py.
+1. Only b falls silent. Its agent has stopped its ranks by now, so b is *lost*, and the job can restart without it.
+2. Both fall silent. They may be behind a failed switch and still train together. They are *excused*, and the job waits.
+3. Then a reports again. b is no longer silent or excused, but its last report is no longer *fresh*, and the RECONNECT
+   timer starts. Unless b reports before that fires, it becomes silent again, and this time it is lost.
 
-A *member* is a node of the latest attempt. These words say what is known about one:
+After a restart of the coordinator, no report is fresh, and all nodes get that time to reconnect.
 
-    fresh      it has reported since this coordinator started, and is not awaited to reconnect
-    gone       its agent has disconnected, so its lease is running out
-    silent     its lease has expired
-    excused    it is silent, but so are all members
-    extended   its ranks may still be completing collectives with the others
-    fenced     a scheduler has killed everything on it
-    lost       it is silent, and the job may go on without it (`is_lost`)
-    down       it is lost, or has reported that its workers are gone (`is_down`)
-
-For example, in a job on nodes a and b:
-
-1. Only b falls silent. Its agent has stopped its ranks by now, so b is lost, and the job can restart.
-2. Both fall silent. They are excused, and the job waits.
-3. Then a reports again. b is no longer silent or excused, but not fresh either, and the RECONNECT timer starts. Unless
-   b reports before that fires, it becomes silent again, and this time it is lost.
+A *member* is a node of the latest attempt. It is *down* if it is lost, or has reported that its workers are gone.
 
 The handlers of events come first, and the questions about nodes follow. Last is `classify_silence`, with which the
 coordinator decides whether to send a `NodeSilent` event.
@@ -57,12 +45,12 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node = context.job.nodes.setdefault(event.node, Member(event.node))
     if event.boot in node.past_boots:
         return None
-    # A new `boot` id means that the agent has restarted, which gives the node another chance.
+    # Each start of an agent has a new `boot` id. It gives a node that was found unfit, or was excluded, another chance.
     if node.boot and node.boot != event.boot:
         node.past_boots.add(node.boot)
         node.unfit = node.excluded = ""
 
-    # These fields are copied as they are. state.py describes them.
+    # A report holds the complete state of a node. These fields are copied as they are, and state.py describes them.
     node.boot = event.boot
     node.doing = event.doing
     node.attempt = event.attempt
@@ -94,6 +82,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
     node.persisted = event.persisted
     node.disposable = event.disposable
 
+    # The node is in contact, which withdraws all that was concluded from its silence.
     if node.silent and is_member(context.job, node.name) and context.job.stage in TRAINING:
         context.set_reason(f"{node.name} reconnected")
     if node.excused:
@@ -132,6 +121,7 @@ def _update_attempt(job: Job, event: NodeHeard) -> None:
         return
     if event.ranks and assignment is not None:
         current.ranks[event.node] = event.ranks
+    # A rank has left its work to child processes or to another program.
     if event.unwatched:
         current.delegated = True
     if event.restored:
@@ -139,7 +129,7 @@ def _update_attempt(job: Job, event: NodeHeard) -> None:
 
 
 def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> None:
-    """Record cleaned-up leftovers once, and any change in the node's unkillable processes."""
+    """Record what the shim has newly cleaned up (`swept`), and any change in the unkillable processes (`stuck`)."""
     if event.swept and event.swept != node.swept:
         new = [text for text in event.swept if text not in node.swept]
         context.record("swept", node=node.name, attempt=event.attempt, count=len(new), what=new)
@@ -199,8 +189,10 @@ def mark_silent(context: EventContext, event: NodeSilent) -> bool:
     if RECONNECT in context.job.timers:
         node.fresh = False  # decided when the reconnect grace period ends
         return False
+
     if context.job.current is not None and not event.is_closed:  # an OOM kill would have closed its connection
         context.job.current.near_memory_limit.pop(node.name, None)
+    # All members are silent `together`. They cannot still be training if one of them was lost before.
     node.excused = event.together and not any(is_lost(context.job, other) for other in members(context.job))
     node.silent = True
     return True
@@ -266,7 +258,10 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
 
 
 def fence_stale_nodes(context: EventContext) -> list[Member]:
-    """Fence and return the nodes that have not reconnected, after a scheduler has killed the previous allocation."""
+    """Mark the nodes that have not reconnected as `fenced`, or certainly without workers, and return them.
+
+    Call it after a scheduler has killed the previous allocation.
+    """
     stale_nodes = [node for node in context.job.nodes.values() if not node.fresh]
     for node in stale_nodes:
         node.silent = node.fenced = True
@@ -293,7 +288,7 @@ def is_lost(job: Job, node: Member) -> bool:
 
 
 def is_extended(job: Job, node: Member) -> bool:
-    """Return whether the node's lease is extended; see leases.py."""
+    """Return whether the node's ranks may still complete collectives, which extends its lease; see leases.py."""
     return job.current is not None and not job.current.down and node.name in job.current.extended
 
 
@@ -304,9 +299,11 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     receiving the attempt would block the job forever while other nodes are free.
     """
     current = job.current
+    # Only a coordinator that is `shared` by several jobs could start this one on another node.
     if not job.shared or current is None or len(current.assignments) > 1:
         return False
     assignment = current.assignment_of(node.name)
+    # `seen` is the newest attempt whose order the agent has received.
     return assignment is not None and assignment.boot == node.boot and node.seen < current.number
 
 
@@ -392,7 +389,7 @@ def _describe_state(node: Member) -> str:
 
 
 RECENT_CONTACT_FRACTION: Final = 0.5
-"""If a peer had contact within this fraction of a lease, the silent node cannot have taken the coordinator for down."""
+"""A peer that had contact within this fraction of a lease proves to a silent node that it alone is cut off."""
 
 
 class Silence(Enum):
