@@ -63,6 +63,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     """
     training = patches.module
     logged_values = LoggedValues(patches, rank)
+    observers = logged_values.observers
     # This holds the loop during `train`, and is empty otherwise.
     running = list[_Loop]()
 
@@ -75,7 +76,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     def train(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         # The guard turns an error in `_Loop` into a warning and None. Megatron then trains without zrun's loop.
-        if (loop := logged_values.observers.guard.wrap(_Loop)(rank, training)) is None:
+        if (loop := observers.guard.wrap(_Loop)(rank, training)) is None:
             return original(*args, **kwargs)
         _report_stage(rank, training)
         running[:] = [loop]
@@ -90,21 +91,21 @@ def install(patches: Patches, rank: RankContext) -> None:
             return original(*args, **kwargs)
         return running[0].after_step(original, decide_signature.bind(*args, **kwargs).arguments)
 
-    def saved(*args: Any, **kwargs: Any) -> None:
+    def after_save(*args: Any, **kwargs: Any) -> None:
         if running and running[0].saves is not None:
             running[0].saves.saved(save_signature.bind(*args, **kwargs).arguments)
 
-    def logged(*args: Any, **kwargs: Any) -> None:
+    def before_log(*args: Any, **kwargs: Any) -> None:
         """End the step, and record the last rank's values. It is in the last pipeline stage, which has the losses."""
         arguments = log_signature.bind(*args, **kwargs).arguments
-        logged_values.observers.framework.on_step_end(arguments["iteration"])
+        observers.framework.on_step_end(arguments["iteration"])
         losses = {"loss" if name == "lm loss" else name: loss for name, loss in arguments["loss_dict"].items()}
         other_values = {name: arguments.get(name) for name in ("learning_rate", "grad_norm")}
         logged_values.log(arguments["iteration"], losses | other_values, source=rank.world_size - 1)
 
     patches.around("train", train)
     patches.around("checkpoint_and_decide_exit", decide)
-    logged_values.observers.observe("training_log", before=logged)
-    logged_values.observers.observe("save_checkpoint_and_time", after=saved)
-    logged_values.observers.as_phase("save_checkpoint_and_time", Phase.SAVE)
-    logged_values.observers.as_phase("evaluate", Phase.EVAL)
+    observers.observe("training_log", before=before_log)
+    observers.observe("save_checkpoint_and_time", after=after_save)
+    observers.as_phase("save_checkpoint_and_time", Phase.SAVE)
+    observers.as_phase("evaluate", Phase.EVAL)

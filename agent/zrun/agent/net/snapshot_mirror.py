@@ -170,7 +170,7 @@ class _CopyLimits:
 class _Original:
     """A snapshot on the source node.
 
-    Its file is laid out as follows, and `copy.seal` is the checksum in the last part:
+    Its file is laid out as follows, and `snapshot.seal` is the checksum in the last part:
 
         data (`size` bytes) | header (`text`, JSON) | SEAL (magic, `size`, the header's length and checksum)
 
@@ -179,7 +179,7 @@ class _Original:
     [1]. That changes the checksum, so "mirror_of" keeps the original's, by which the next sync recognizes the mirror.
     """
 
-    copy: PeerSnapshot
+    snapshot: PeerSnapshot
     """The snapshot's entry in the source's listing: its file name, rank, step, size and seal."""
     header: dict[str, Any]
     size: int
@@ -207,8 +207,8 @@ class _Original:
     def trailer(self) -> bytes:
         """Return the mirror's header and seal. One with holes gets a header that lists them and names the original."""
         if absent := self.header.get("elsewhere"):
-            return pack_trailer(self.header | {"absent": absent, "mirror_of": self.copy.seal}, self.size)
-        return self.text + SEAL.pack(SLOT_MAGIC, self.size, len(self.text), bytes.fromhex(self.copy.seal))
+            return pack_trailer(self.header | {"absent": absent, "mirror_of": self.snapshot.seal}, self.size)
+        return self.text + SEAL.pack(SLOT_MAGIC, self.size, len(self.text), bytes.fromhex(self.snapshot.seal))
 
 
 def sync_snapshots(
@@ -242,13 +242,13 @@ def sync_snapshots(
         if originals:
             # The size of each rank's mirror: that of its new snapshot, or else what its slots hold now.
             sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in local_slots.items()}
-            sizes |= {original.copy.rank: original.needed for original in originals}
+            sizes |= {original.snapshot.rank: original.needed for original in originals}
             # A rank that has no snapshot yet is taken to be like the others.
             limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), limit, source.address)
             limits.check()
             on_copy()
             for original in originals:
-                older_slot = min(local_slots[original.copy.rank], key=_recency)
+                older_slot = min(local_slots[original.snapshot.rank], key=_recency)
                 _copy(source_memory, original, older_slot, limits)
     finally:
         source_memory.close()
@@ -289,26 +289,26 @@ def _read(memory: PeerMemory, name: str, at: int, count: int) -> bytes:
     return bytes(view[: memory.read_into(name, view, at)])
 
 
-def _header_length(memory: PeerMemory, copy: PeerSnapshot) -> int | None:
+def _header_length(memory: PeerMemory, snapshot: PeerSnapshot) -> int | None:
     """Return the length of the snapshot's header, or None if its slot is being overwritten."""
-    raw = _read(memory, copy.name, copy.bytes - SEAL.size, SEAL.size)
+    raw = _read(memory, snapshot.name, snapshot.bytes - SEAL.size, SEAL.size)
     if len(raw) < SEAL.size:
         return None
     magic, size, header_bytes, digest = SEAL.unpack(raw)
-    return (
-        header_bytes
-        if (magic, size + header_bytes + SEAL.size, digest.hex()) == (SLOT_MAGIC, copy.bytes, copy.seal)
-        else None
-    )
+    file_bytes = size + header_bytes + SEAL.size
+    is_unchanged = magic == SLOT_MAGIC and file_bytes == snapshot.bytes and digest.hex() == snapshot.seal
+    return header_bytes if is_unchanged else None
 
 
-def _read_original(memory: PeerMemory, copy: PeerSnapshot) -> _Original | None:
+def _read_original(memory: PeerMemory, snapshot: PeerSnapshot) -> _Original | None:
     """Return None if the snapshot is being overwritten."""
-    if (header_bytes := _header_length(memory, copy)) is None:
+    if (header_bytes := _header_length(memory, snapshot)) is None:
         return None
-    size = copy.bytes - SEAL.size - header_bytes
-    text = _read(memory, copy.name, size, header_bytes)
-    return _Original(copy, json.loads(text), size, text) if hashlib.sha256(text).hexdigest() == copy.seal else None
+    size = snapshot.bytes - SEAL.size - header_bytes
+    text = _read(memory, snapshot.name, size, header_bytes)
+    if hashlib.sha256(text).hexdigest() != snapshot.seal:
+        return None
+    return _Original(snapshot, json.loads(text), size, text)
 
 
 def _copy(memory: PeerMemory, original: _Original, path: str, limits: _CopyLimits) -> None:
@@ -330,13 +330,13 @@ def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _
         file.seek(start)
         while (at := file.tell()) < end:
             limits.check()
-            count = memory.read_into(original.copy.name, buffer[: end - at], at)
+            count = memory.read_into(original.snapshot.name, buffer[: end - at], at)
             if not count:
                 raise PeerMemoryError("the snapshot is being overwritten")
             file.write(buffer[:count])
             limits.copied_bytes += count
 
-    if _header_length(memory, original.copy) is None:
+    if _header_length(memory, original.snapshot) is None:
         raise PeerMemoryError("the snapshot has been overwritten")
     file.seek(original.size)
     file.write(original.trailer())

@@ -69,10 +69,13 @@ class HeaderChanges:
             for watched in changed:
                 if outer_loops_moved_on and _only_loops_assign(watched, header):
                     continue
-                if watched.name in (header.variables if watched.is_variable else header.attributes):
+                names_in_header = header.variables if watched.is_variable else header.attributes
+                if watched.name in names_in_header:
                     raise RefusalError(f"training changes {watched.path}, on which the loop at {where} may depend")
 
 
 def _only_loops_assign(watched: Watched, header: Header) -> bool:
     """Return whether the loops assign the variable, and no function declares it global or nonlocal."""
-    return watched.is_late and watched.name not in header.shared
+    is_assigned_by_loops = watched.is_late
+    is_global_or_nonlocal = watched.name in header.shared
+    return is_assigned_by_loops and not is_global_or_nonlocal

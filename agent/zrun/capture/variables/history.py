@@ -7,7 +7,7 @@ such as closures and generators. The history also checks that the script itself 
 """
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zrun.capture.refusal import refuse_value
 from zrun.capture.script.own_code import OwnCode
@@ -15,6 +15,9 @@ from zrun.capture.variables import atoms, bulk, readings
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.views.sets import is_saved_elsewhere
 from zrun.capture.variables.views.view import Kind, View
+
+_UNCREATABLE_KINDS: Final = frozenset({Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT})
+"""CACHE is a function under `lru_cache`, INPUT a file open for reading, and FIXED any other that zrun cannot create."""
 
 
 class _Fixed(NamedTuple):
@@ -70,7 +73,7 @@ class History:
         """
         # A function's shape has its qualified name second. An inner function's contains "<locals>" or "<lambda>".
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
-        if not (is_inner_function or view.kind in {Kind.FIXED, Kind.CACHE, Kind.GENERATOR, Kind.INPUT}):
+        if not (is_inner_function or view.kind in _UNCREATABLE_KINDS):
             return
 
         # A set gets here only if it holds objects. It cannot be restored, so its shape, which lists the members, must

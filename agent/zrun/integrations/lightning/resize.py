@@ -175,7 +175,7 @@ class FitResize:
             return False  # ZrunCallback skips the batches
         if position.shift:
             return True  # an earlier attempt was resized
-        # Nothing was ever resized. Restart the loader only at the start of an epoch. Within one, do as without zrun,
+        # No resize is in effect. Restart the loader only at the start of an epoch. Within one, do as without zrun,
         # because the script's dataset may find its place by itself.
         return position.batches == 0
 

@@ -69,7 +69,7 @@ def weights_of(model: Any, *, trained_only: bool = False) -> dict[str, Any]:
         # An engine may keep the data of many parameters in one flat tensor, a *partition*. The *segment* says where:
         # with offset 100 and length 50, this rank's part of the parameter is partition[100:150].
         for partition, segment in model.segments.get(id(parameter), ()):
-            if partition is not local_part(parameter):  # the parameter is a placeholder
+            if partition is not local_part(parameter):  # the parameter does not hold its data itself
                 weights[name] = local_part(partition).detach().flatten()[segment.offset :][: segment.length]
     return weights
 

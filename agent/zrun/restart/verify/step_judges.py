@@ -32,7 +32,7 @@ class ScriptSteps(RepeatedSteps):
         records = _first_steps(records, resumed)
         super().__init__(rank, resumed, records, attempts)
         self.tolerances = {Part.LOSSES: tolerance, Part.SCALER: STATE_TOLERANCE}
-        self._knows_draws = len(records) > 1
+        self._can_check_generators = len(records) > 1
         """It takes two recorded steps to see which generators the script draws from."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
@@ -45,7 +45,7 @@ class ScriptSteps(RepeatedSteps):
 
         # Equal samples alone do not verify a resume. The loss must be identical, or else within its tolerance while the
         # generators could be checked too. A difference is always reported.
-        is_conclusive = comparison.changes or is_loss_identical or (is_loss_compared and self._knows_draws)
+        is_conclusive = comparison.changes or is_loss_identical or (is_loss_compared and self._can_check_generators)
         return super().judge(comparison) if is_conclusive else None
 
 

@@ -95,8 +95,7 @@ class CheckpointManager:
         self._lacks_own_checkpoint = True
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
-        self._in_memory = False
-        """Whether the state was restored from a snapshot."""
+        self._from_local_snapshot = False
 
         self._failures = 0
         self._last_error: CheckpointError | None = None
@@ -201,14 +200,14 @@ class CheckpointManager:
         self.frozen.set_up(self._train_state)
         restored = self._load()
         if (progress := restored.progress) is not None:
-            # `own` means that the state came from a checkpoint of this job.
+            # `own` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
             self._lacks_own_checkpoint = not restored.own
-            self._in_memory = restored.tier == "memory"
+            self._from_local_snapshot = restored.tier == "memory"
             self._from_other_run = restored.tier == "disk" and not restored.own
             self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
             # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
             # checkpoint, whose step the coordinator passes as `committed`.
-            disk_step = (context.settings.committed or 0) if self._in_memory else progress.step
+            disk_step = (context.settings.committed or 0) if self._from_local_snapshot else progress.step
             self._clock.resumed(progress.step, disk_step)
 
         if self._rank == 0:
@@ -251,7 +250,7 @@ class CheckpointManager:
         Without `claims`, the saves of earlier attempts stay valid until the caller calls `claim`.
         """
         self._fingerprint = fingerprint
-        self._in_memory = False
+        self._from_local_snapshot = False
         if self._stage is not None:
             self._train_state.set_stage(*self._stage)
         if claims:
@@ -283,7 +282,13 @@ class CheckpointManager:
         )
         frozen = self.frozen.for_snapshots
         return open_memory_tier(
-            context, self._train_state, self._checkpointer, origin, resumed, in_memory=self._in_memory, frozen=frozen
+            context,
+            self._train_state,
+            self._checkpointer,
+            origin,
+            resumed,
+            in_memory=self._from_local_snapshot,
+            frozen=frozen,
         )
 
     def initial(self, progress: Progress) -> None:

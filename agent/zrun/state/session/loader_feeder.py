@@ -64,7 +64,10 @@ class LoaderFeeder(Feeder):
             self.skipped = list(progress.quarantined)
             # From another job's checkpoint, inherit all that it skipped. This job's own saves then carry that list on.
             is_same_job = cursor.get("job") == env.get(env.JOB)
-            self._inherited = list(cursor.get("inherited", []) if is_same_job else saved_facts.get("skip", []))
+            if is_same_job:
+                self._inherited = list(cursor.get("inherited", []))
+            else:
+                self._inherited = list(saved_facts.get("skip", []))
 
         quarantined = self._context.settings.quarantined
         if self._rank == 0:

@@ -3,8 +3,8 @@
 A log that exceeds `logs.max_size` is replaced by a copy without its middle (see gap.py). The read position is therefore
 a logical offset, which that does not change. It has a text form, so that a remote client can resume from it.
 
-The removed middle is the file's `Gap`. `Gap.place` converts a logical offset to a *physical* one, in the file as it is
-now, and `Gap.offset` converts it back.
+The removed middle is the file's `Gap`. `to_physical` converts a logical offset to a *physical* one, in the file as it
+is now, and `to_logical` converts it back.
 """
 
 import os
@@ -53,7 +53,7 @@ class FileFollower:
     @property
     def end(self) -> int:
         """The read position as a physical offset in the current file."""
-        return self.place.gap.place(self.place.offset)
+        return self.place.gap.to_physical(self.place.offset)
 
     def read(self, most: int = 4 << 20) -> list[Line]:
         """Return about `most` bytes of lines. A longer line is returned once it is complete."""
@@ -78,7 +78,7 @@ class FileFollower:
 
         complete_lines = data[: data.rfind(b"\n") + 1]
         gap = self.place.gap
-        self.place = LogPosition(gap.offset(physical_start + len(complete_lines)), self.place.inode, gap)
+        self.place = LogPosition(gap.to_logical(physical_start + len(complete_lines)), self.place.inode, gap)
         return complete_lines
 
     def _update_gap(self, handle: int) -> None:
@@ -98,7 +98,7 @@ class FileFollower:
             end = _last_newline(handle, os.fstat(handle).st_size)
         finally:
             os.close(handle)
-        self.place = LogPosition(self.place.gap.offset(end), self.place.inode, self.place.gap)
+        self.place = LogPosition(self.place.gap.to_logical(end), self.place.inode, self.place.gap)
 
 
 def _last_newline(handle: int, size: int) -> int:

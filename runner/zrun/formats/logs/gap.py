@@ -34,15 +34,15 @@ class Gap:
     bytes: int = 0
     """The difference between logical and physical offsets after the gap."""
 
-    def place(self, offset: int) -> int:
+    def to_physical(self, offset: int) -> int:
         """Convert a logical offset to a physical one. An offset in the removed range maps to the marker line."""
         if not self.bytes or offset <= self.at:
             return offset
         return offset - self.bytes if offset >= self.end + self.bytes else self.at
 
-    def offset(self, place: int) -> int:
+    def to_logical(self, offset: int) -> int:
         """Convert a physical offset to a logical one."""
-        return place + self.bytes if self.bytes and place >= self.end else place
+        return offset + self.bytes if self.bytes and offset >= self.end else offset
 
 
 NO_GAP: Final = Gap()

@@ -132,7 +132,7 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
     """Return the job's retention policy with options applied. `--last` replaces the policy entirely."""
     if last is not None:
         return RetentionPolicy(last, every)
-    from zrun.spec.job import Keep as Usual
+    from zrun.spec.job import Keep
 
     job_policy = read_retention(where)
     if job_policy is None:
@@ -141,7 +141,7 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
             "specify how many checkpoints to keep, for example --last 3",
         )
 
-    defaults = Usual()
+    defaults = Keep()
     keep = {"last": defaults.last, "every_steps": defaults.every_steps} | job_policy
     return RetentionPolicy(keep["last"], every or keep["every_steps"])
 
