@@ -1,8 +1,11 @@
 """Has torchtitan's checkpointer save when zrun asks, and keeps those saves out of its rotation.
 
-After each step, torchtitan.py calls `after_step` in the place of the engine's `save_checkpoint`. That leads, through
-`SaveRequests`, to `save(force=False)`, which runs the original. If zrun needs an extra save, it then calls `place`, and
-`write` with a hidden path. For a remote folder, it calls `save(force=True)` instead.
+torchtitan calls `save_checkpoint` after each step, which saves only if its interval has passed. zrun's hook calls
+`after_step` instead. That hands the step to `SaveRequests`, which calls back these methods:
+
+    save(force=False)   after every step, to run the original `save_checkpoint`
+    place, write        for an extra save on a file system: zrun has it written to a hidden path, and moves it in place
+    save(force=True)    for an extra save in a remote folder, which is written directly
 """
 
 from collections.abc import Callable
@@ -18,15 +21,13 @@ from zrun.watch.rank.context import RankContext
 
 
 class TitanSaves(StagedSaves):
-    """Forces a save by calling torchtitan's own function with the checkpointer's interval set to 1 for that call.
-
-    Its argument `last_step` would force a save too, but by default of the weights alone.
-    """
+    """The save adapter for torchtitan's checkpoint manager."""
 
     def __init__(self, trainer: Any) -> None:
         engine = trainer.engine
         self._trainer = trainer
         self._manager = vars(engine).get("checkpointer", False)
+        """torchtitan's checkpoint manager, or False if the engine has none."""
         self.enabled = bool(self._manager) and not self._manager.load_only
         self._folder = self._manager.folder if self.enabled else ""
         self.requests = SaveRequests(self, engine.num_completed_steps, trainer.config.training.steps)
@@ -35,14 +36,15 @@ class TitanSaves(StagedSaves):
         self._has_saved = False
 
     def after_step(self, step: int, decide: Callable[[], bool]) -> bool:
-        """Return whether torchtitan has saved."""
+        """Report the step, and return whether it was saved. `decide` calls the original `save_checkpoint`."""
         self._save_if_due = decide
         try:
             self.requests.step_done(step)
         except SystemExit as stop:
-            # Code 0 is the exit after the save for a requested stop.
+            # After the save for a requested stop, zrun exits with code 0. torchtitan's main function closes the trainer
+            # after an Exception, but SystemExit is none.
             if not stop.code:
-                self._trainer.close()  # its main function does that only for an Exception
+                self._trainer.close()
             raise
         return self._has_saved
 
@@ -57,11 +59,14 @@ class TitanSaves(StagedSaves):
         return None if is_remote(self._folder) else Path(self._folder, f"step-{step}")
 
     def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - torchtitan knows its step
+        # torchtitan appends `step-N` to the folder itself.
         self._force(str(path.parent))
         self.wait()
 
     def _force(self, folder: str) -> None:
         """Save now, in `folder`, and delete nothing."""
+        # An interval of 1 makes the save due. torchtitan's argument `last_step` would force a save too, but by default
+        # of the weights alone.
         forced_settings = {"folder": folder, "interval": 1, "keep_latest_k": 0}
         usual_settings = {name: getattr(self._manager, name) for name in forced_settings}
         vars(self._manager).update(forced_settings)
@@ -83,7 +88,11 @@ class TitanSaves(StagedSaves):
 
 
 def install_retention(patches: Patches, rank: RankContext) -> None:
-    """Hide extra saves from `keep_latest_k`: while torchtitan deletes old checkpoints, their names yield no step."""
+    """Keep extra saves from counting towards `keep_latest_k`, where they would displace the regular checkpoints.
+
+    torchtitan's purge ignores a folder for which `_parse_step` returns None. So that method is patched, but only during
+    the purge, because a resume must still find the extra saves.
+    """
 
     def parse_step(folder: str, original: Callable[[str], int | None], name: str) -> int | None:
         return None if f"{folder}/{name}" in extra_saves_of(rank) else original(name)

@@ -91,7 +91,8 @@ def submit(
         job = json.loads(job)["job"]
     if coordinator and not slurm_record.read(RunFolder(runs / job)):
         return Job.find(job, coordinator=coordinator)
-    folder = RunFolder(runs / job)  # the registry may not be writable
+    # Open the run by its folder. A search by id would fail if the user's registry of runs could not be written.
+    folder = RunFolder(runs / job)
     return Job(Target(job, read_json(folder.spec_json)["name"], folder))
 
 

@@ -1,4 +1,4 @@
-"""Opens a run directory read-only, with the query routes that its coordinator had.
+"""Answers queries about a run whose coordinator has exited, with the HTTP routes that the coordinator had.
 
 A copy of the journal is replayed, so that the directory is neither locked nor changed and the run can be resumed.
 """
@@ -55,12 +55,15 @@ class ArchivedRun:
         self.app.include_router(dashboard_data_router(cluster, ChangeFeed()))
 
     def page(self) -> DashboardState:
-        """Return the dashboard's data, taking from the run files what only live nodes report."""
+        """Return the dashboard's data: the job's history as "story", and its last known status as "now"."""
         record = self._record
         live_update = self._feed.now(record)
+        # These two fields would need a live job. The summary has the total, and an archived run waits for no secrets.
         live_update["total_steps"] = record.views.summary()["total_steps"]
         live_update["secrets_missing"] = []
-        # Progress is journaled only now and then, so for an interrupted run, the charts' last point may be further.
+
+        # Steps are journaled only now and then. If the run was cut off before its end, the charts' newest "point" may
+        # therefore have a later step than the journal.
         if not record.state.over and live_update["point"].get("attempt") == live_update["attempt"]:
             live_update["step"] = max(live_update["step"], int(live_update["point"]["step"] or 0))
         return {"job": record.id, "story": record.views.history(), "now": live_update}
@@ -78,6 +81,7 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
             for path in journal_files(folder):
                 with suppress(FileNotFoundError):
                     shutil.copyfile(path, Path(temporary, path.name))
+
             with closing(Journal(RunFolder(Path(temporary)).journal)) as journal, closing(_NullWriter(log)) as writer:
                 frozen_clock = MachineClock(monotonic=lambda: 0.0)
                 cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
@@ -89,13 +93,14 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                     submitted = Submitted(job, read_spec(folder)[1], str(folder.root), policy=CURRENT_POLICY)
                     cluster.replay(Entry(1, job, 0.0, format_timestamp(folder.spec_json.stat().st_mtime), submitted))
         except (JournalError, OSError) as error:
+            # The message should name the user's journal, not the copy.
             message = str(error).replace(temporary, str(folder.root))
             raise JournalError(message, f"`zrun describe {job}` and `zrun logs {job}` do not need it") from error
     return cluster
 
 
 class _NullWriter(FileWriter):
-    """Discards the run files that a replay would complete."""
+    """Writes nothing. A replay would otherwise add what is missing from the run's files."""
 
     def append_line(self, folder: Path, path: Path, line: str) -> None:
         pass

@@ -4,21 +4,17 @@ A shell script may launch several trainings in turn. If it is preempted in the t
 must not train again, and the third must resume. The takeover process (cli/takeover.py) makes a CommandPart for each
 launch to decide that.
 
-*The command* is always that shell script. But the type `Command`, and so `self._command` and `command()`, stand for one
-launch, because a launch chooses its run as if it had been typed by itself (same_command.py).
+Terms:
 
-A launch's *family* is all runs that have its name. Its own earlier runs are among them. *Twins* are runs whose launches
-cannot be told apart. The *host* is the job that runs the command, if the command runs as a job.
+    the command   that shell script
+    pass over     to skip a launch, because the results of its earlier run still stand
+    family        all runs that have the launch's name, among which its own earlier runs are
+    twins         runs whose launches cannot be told apart, so that none is safe to resume or to pass over
+    host          the job that runs the command, if the command runs as a job
+    record        a file in a run's directory that says which launch has used the run, and what it has saved
 
-Each launch is a separate process, so the launches of one command share lists of *notes* in its CommandFolder.
-`note(kind, value)` appends to a list, and returns the entries that were there before. The kinds are:
-
-    launches   an entry for each launch, to count them
-    names      each launch's script, to count the launches of the same script
-    records    the path of each launch's record, which lies in the run that it has used or passed over
-    dirs       the folders that launches have reserved below a shared `checkpoint.dir`
-    resumed    not empty once a launch has taken the run of `--resume=JOB`
-    trained    not empty once a launch has run and saved files, which may outdate the results of later launches
+Each launch is a separate process, so the launches of one command share named lists in its CommandFolder. `notes(name)`
+reads a list. `note(name, value)` appends to it, and returns the entries that were there before.
 """
 
 import math
@@ -63,7 +59,7 @@ _ONLY_ONCE: Final = ("fresh", "step", "skip-batches")
 
 
 class CommandPart(RunObserver):
-    """One launch on one node. It counts as its command's next one, finds its earlier runs, and keeps its record.
+    """Represents one launch of a command, on one node.
 
     Each node's takeover process goes through these steps:
 
@@ -74,9 +70,6 @@ class CommandPart(RunObserver):
     5. `finish` is called after the job.
 
     `uses` and `is_passed_over` override the callbacks of RunObserver.
-
-    A launch's position among its command's launches changes whenever a sweep skips a member. So the position only
-    breaks a tie after the user has named a run.
     """
 
     def __init__(
@@ -114,10 +107,15 @@ class CommandPart(RunObserver):
             say=say,
             described=invocation,
             names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
+            # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
             used=frozenset(Path(record).parent.name for record in folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
         )
-        """Compares this launch with earlier runs: `see` with one run, and `own_runs` lists the exact matches."""
+        """Compares this launch with earlier runs, in the same way as for a command that the user has typed.
+
+        `own_runs()` lists the exact matches. `see(folder)` returns any run as a PastRun, whose `match` says how its
+        arguments and variables differ (None if it is unrelated), and whose `edited` lists the files changed since.
+        """
 
         # Find the run that it had last time, and the one that `--resume` gives it.
         self._last_run = self._find_last() if self.is_first else None
@@ -200,12 +198,14 @@ class CommandPart(RunObserver):
             """Return a sort key that prefers few differences, then unedited files, then the same position."""
             run = self._command.see(folder)
             earlier = self._read_earlier(folder)
+            # The position only breaks ties, because it changes whenever a sweep skips a member.
             has_other_position = earlier is None or earlier.record.number != self._number
             return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
 
         unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
         if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
             return None
+        # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
         if self._command.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options:
             return None
         is_taken = bool(self._command_folder.note("resumed"))  # only the first launch to get here has the run
@@ -242,7 +242,7 @@ class CommandPart(RunObserver):
         return msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
 
     def command(self) -> Command:
-        """Return the `Command` that chooses this launch's run."""
+        """Return the object that chooses this launch's run. Despite its name, it stands for this launch alone."""
         command = replace(self._command, spec=self.spec)
         if self._requested_run is None:
             return command
@@ -272,8 +272,7 @@ class CommandPart(RunObserver):
             if edited := run.edited:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
 
-        # The first note tells the other nodes. The second tells this command's later launches, and the user.
-        last.note_pass()
+        last.note_pass()  # the other nodes see this in `is_passed_over`
         self._note_passed(last)
         if lost_results:
             self._say(
@@ -291,12 +290,12 @@ class CommandPart(RunObserver):
             return True
 
         options = self._context.options
-        if "step" in options:  # the command may have succeeded since
+        if "step" in options:  # going back to a step continues even a command that has succeeded
             return True
         return "fresh" not in options and ("resume" in options or last.is_of_interrupted_command())
 
     def _resumes_after_success(self, last: EarlierLaunch) -> bool:
-        """Whether `--resume` is given to a command that has succeeded, as in the last jobs of a chain.
+        """Whether `--resume` is given to a command that has succeeded, as by the spare jobs in a chain of Slurm jobs.
 
         Neither an edit nor another temporary folder is then a reason to train over the finished results.
         """
@@ -313,6 +312,7 @@ class CommandPart(RunObserver):
             return "it now names another place"
         if record.has_twin:
             return "its command made this very launch several times"
+        # This launch may read what an earlier one saves. `finish` notes "trained" when a launch has saved new files.
         if self._command_folder.notes("trained") or (resumes_after_success and self._follows_newer_results(last)):
             return "an earlier launch has run again"
         if not resumes_after_success and (edited := run.edited):
@@ -340,7 +340,8 @@ class CommandPart(RunObserver):
         caller = self._command.invocation.caller
         for earlier in filter(None, map(self._read_earlier, self._family)):
             passes = earlier.count_passes()
-            # `is_below` tests that the earlier launch was made by the same command.
+            # The run counts how often it was passed over, and this node's record how many of those it has followed.
+            # `is_below` tests that the earlier launch was made by the same command, its `caller`.
             if passes > earlier.record.passes_seen and earlier.is_below(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
                 self._note_passed(earlier)
@@ -364,7 +365,7 @@ class CommandPart(RunObserver):
             if self._command_folder.notes("trained"):
                 self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
             with suppress(OSError):
-                earlier.path.unlink()  # it may be of format 1
+                earlier.path.unlink()  # an old release's record has another file name, and would not be overwritten
 
         self._make_record(folder).write(launch_record.locate(folder, self._node))
         self._adopt_record(launch_record.locate(folder, self._node))
@@ -377,7 +378,10 @@ class CommandPart(RunObserver):
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 
     def _adopt_record(self, path: Path) -> None:
-        """Adopt the launch record at `path`: drop the last command's exit status, and register for this command's."""
+        """Make the record at `path` belong to the running command.
+
+        When a command ends, its exit status is written beside each of its "records". Remove the previous command's.
+        """
         with suppress(OSError):
             path.with_suffix(".status").unlink()
         self._command_folder.note("records", str(path))

@@ -1,10 +1,11 @@
 """Gives the script of an srun task the signals that Slurm would have given it without zrun.
 
-Depending on its configuration, Slurm signals every process of a step, or only each task's first one, which is now zrun.
-A script that has got a warning directly does not get it again (watch/rank/held_warnings.py).
-
 A *warning* is a signal such as SIGUSR1 that announces the time limit. A script may handle it to save and requeue
 itself.
+
+Depending on its configuration, Slurm signals every process of a step, or only each task's first one. That process is
+now zrun, which must therefore pass the warning on. If the script has got it from Slurm too, it does not get it
+again (watch/rank/held_warnings.py).
 """
 
 import os
@@ -29,12 +30,14 @@ class TaskSignals:
         self._is_unhandled = False
 
     def update(self, status: JobStatus) -> None:
+        """Remember the pid of this node's first rank, or 0 if it has none yet."""
         nodes = [node for node in status["nodes"] if self._node in ("", node["node"])]
         self._rank_pid = next((rank["pid"] or 0 for node in nodes for rank in node["ranks"]), 0)
 
     def request_for(self, number: int) -> stop_requests.Request | None:
         """Return the request that passes a warning on, or None if the script has no handler for it."""
         script = self._find_script()
+        # SigCgt, in /proc/PID/status, lists the signals for which a process has a handler.
         if script is None or not procfs.has_signal(script, "SigCgt", number):
             return None
         self._has_warned = True
@@ -51,15 +54,18 @@ class TaskSignals:
     def pass_on_term(self) -> None:
         """Send SIGTERM to a script that has been warned.
 
-        After a warning, the job is stopping already, so its agent sends no SIGTERM. A script may wait for that.
+        Such a script may wait for the SIGTERM that follows Slurm's warning. The agent will not send it, because the
+        warning has made the job begin its stop already.
         """
         if self._has_warned and (script := self._find_script()) is not None:
-            self._has_warned = False  # SIGTERM comes both from Slurm and from the command above a launch
+            # Send it only once. zrun may get it twice: from Slurm, and from the command that has made this launch.
+            self._has_warned = False
             with suppress(OSError):
                 os.kill(script, signal.SIGTERM)
 
     def _find_script(self) -> int | None:
         """Return the pid of the script's topmost process. The rank may be a worker that the script has started."""
         lineage = [self._rank_pid, *procfs.ancestors(self._rank_pid)]
+        # The script and its descendants have the variable TASK. zrun's agent and shim, further up, do not.
         script_pids = list(takewhile(lambda pid: env.TASK.encode() in procfs.environ(pid), lineage))
         return script_pids[-1] if script_pids else None

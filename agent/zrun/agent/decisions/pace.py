@@ -16,6 +16,7 @@ STEADY_POLL_S: Final = 0.25
 """It must stay below the gap that the agent's clocks take for a stall of its own."""
 _ENDING: Final = Flag.FINISHED | Flag.ERROR_REPORT | Flag.TERM_SEEN
 _LEASE_SHARE: Final = 0.25
+"""A lease is ample while less than this share of it has passed."""
 
 
 def is_steady(state: NodeState) -> bool:

@@ -18,6 +18,7 @@ class HardwareMonitor:
     """Runs the hardware checks in the background. `gpus` is None on a node without NVIDIA's tools."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
+        """`changed` is called when a check finds a problem, or finds that one is gone."""
         self.gpus = GpuMonitor(changed) if shutil.which("nvidia-smi") else None
         self.command = HealthCommand(env.get(env.HEALTH_COMMAND), changed)
         self.container = ContainerMemory()

@@ -29,13 +29,18 @@ from zrun.spec.launchers.wrappers import ENTER
 _PYTHON: Final = "_zrun_python"
 _TORCHRUN: Final = "_zrun_torchrun"
 _SHELLS_OWN: Final = frozenset({"_", "PWD", "OLDPWD", "SHLVL", _PYTHON, _TORCHRUN})
+"""These variables belong to the shell or to the recording, and are not passed to the ranks."""
 _SWITCHES_PYTHON: Final = ("VIRTUAL_ENV", "CONDA_PREFIX", "LOADEDMODULES", _TORCHRUN)
-"""Without a change in one of these, another `python` on PATH is a side effect, such as that of adding /usr/bin."""
+"""A change in one of these shows that the commands have activated another Python environment."""
 _ENTER_FUNCTION: Final = (
     ENTER + '() { local pair; "$@" "$(command -pv sh)" -c \'command -p env -0 > "$0"\' "$_zrun_folder/inner" && '
     'while IFS= read -r -d "" pair; do export "$pair" || true; done < "$_zrun_folder/inner" 2>/dev/null; }'
 )
-"""A shell function that runs its arguments as a wrapper around `sh`, and exports the variables that `sh` gets."""
+"""Defines the shell function `zrun_enter`, which adopts the environment that a wrapper gives to its command.
+
+zrun turns `run: uv run train.py` into the setup command `zrun_enter uv run`. The function's first line then runs
+`uv run sh -c 'env -0 > inner'`, and its second line exports each variable in the file `inner`.
+"""
 _SHELL_FUNCTIONS: Final = {
     "conda": (
         r"conda\s+(?:de)?activate",
@@ -51,13 +56,13 @@ _SHELL_FUNCTIONS: Final = {
         ),
     ),
 }
-"""Functions that only login or interactive shells define: how a script uses each, and how to define it."""
+"""Functions that only login or interactive shells have: a regex that finds a use of each, and code that defines it."""
 
 
 class SetupEnvironment(msgspec.Struct, frozen=True):
     """The variables that the setup commands have set or removed, and the interpreter that they have selected.
 
-    A secret within a value is replaced by its name between null characters, so that this can be stored.
+    This is stored, so it must hold no secret. `_hide` puts a placeholder for each, and `apply` puts the secret back.
     """
 
     variables: dict[str, str] = {}
@@ -81,13 +86,16 @@ class SetupEnvironment(msgspec.Struct, frozen=True):
 def build_script(spec: JobSpec, folder: Path) -> str:
     """Return a bash script of the setup commands, at their own line numbers, that writes its variables to `folder`."""
     text = spec.setup or ""
+    # `type -P` prints where PATH finds a program.
     python = f"type -P {shlex.quote(spec.python)}" if spec.python else "type -P python || type -P python3"
     programs = f'{_PYTHON}="$({python})" {_TORCHRUN}="$(type -P torchrun)"'
     # The prelude is joined into the commands' first line, so that bash's errors have the user's line numbers.
     prelude = [
         f"_zrun_folder={shlex.quote(str(folder))}",
+        # `_zrun_record FILE` writes the variables. `command -p` finds `env` even if the commands have replaced PATH.
         f'_zrun_record() {{ {programs} command -p env -0 > "$_zrun_folder/$1" || true; }} 2>/dev/null',
         _ENTER_FUNCTION,
+        # Define `conda` and the like, if the commands use them and the shell lacks them.
         *(
             f"declare -F {name} >/dev/null || {{ {define}; }} 2>/dev/null"
             for name, (use, define) in _SHELL_FUNCTIONS.items()
@@ -102,7 +110,7 @@ def build_script(spec: JobSpec, folder: Path) -> str:
 
 
 def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> SetupEnvironment | None:
-    """Read and delete what the script wrote. Return None if it replaced its shell before the end."""
+    """Read and delete what the script wrote. Return None if a record is missing, as after an `exec` in the commands."""
     # `inner`, which _ENTER_FUNCTION writes, is only deleted.
     before, after, _ = (_take(folder / name) for name in ("before", "after", "inner"))
     if not before or not after:
@@ -115,7 +123,7 @@ def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> Set
         python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
 
     exported = {name: value for name, value in changed.items() if name not in _SHELLS_OWN}
-    # Setup cannot set or remove a launcher's variables, such as RANK. `asked` lets mere tuning variables through.
+    # Setup cannot set or remove a launcher's variables, such as RANK. `asked` allows MPI's options, such as OMPI_MCA_*.
     variables, _ = env.without_launchers(exported, asked=True)
     removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
     return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)

@@ -77,6 +77,7 @@ async def check_directory(directory: Path, job: str, plan: LaunchPlan) -> str:
         wait=wait_fixed(_RETRY_S),
     )
     try:
+        # CONTROL is zrun's hidden folder among the checkpoints.
         await retrying(asyncio.to_thread, (directory / CONTROL / name).exists)
     except RetryError:
         return _not_shared_message(directory, plan)
@@ -85,12 +86,12 @@ async def check_directory(directory: Path, job: str, plan: LaunchPlan) -> str:
 
 def marker_name(job: str, plan: LaunchPlan) -> str:
     """Return the marker's name, which is unique to the attempt and identical on all of its nodes."""
+    # SIGN is the prefix of every marker's name.
     return f"{SIGN}{plan.attempt}-{hashlib.sha256(f'{job}/{plan.attempt}/{plan.key}'.encode()).hexdigest()[:16]}"
 
 
 def _write_marker(directory: Path, name: str) -> str:
     try:
-        # CONTROL is zrun's hidden folder among the checkpoints, and SIGN the prefix of every marker's name.
         make_shared_folder(directory / CONTROL)
         for old in (directory / CONTROL).glob(f"{SIGN}*"):
             old.unlink(missing_ok=True)

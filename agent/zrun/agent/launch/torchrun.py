@@ -88,20 +88,20 @@ def line_buffering_env(variables: Mapping[str, str]) -> dict[str, str]:
 # --- the attempt's paths, devices, port and command line
 
 RANK_PACKAGES: Final = ("core", "formats", "watch", "restart", "state", "capture", "worker", "integrations", "convert")
+"""The packages of zrun whose code runs inside a rank."""
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES
 _TORCHRUN_WITHOUT_WORKDIR: Final = (
     "import sys; sys.path[:] = filter(None, sys.path); from torch.distributed.run import main; main()"
 )
-"""With `python -m`, a file such as queue.py in the working directory would break torchrun."""
+"""Starts torchrun without the working directory ("") in sys.path, where a file such as queue.py would break it."""
 STORE_WAIT_S: Final = 86_400
 """torchrun's rendezvous timeout. Other nodes may still be running setup, and zrun enforces its own timeouts."""
 _NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 NCCL_DEFAULTS: Final = {_NCCL_ERRORS: "3"}
-"""NCCL's own error handling stays on as a backstop. For `zrun launch` only.
+"""Under `zrun launch`, an NCCL error or timeout makes the rank exit without aborting its communicator (mode 3).
 
-Mode 3 is torch's default: exit without aborting the communicator. torchrun would set 1, whose abort releases queued
-kernels to run on incomplete data.
+That is torch's default. torchrun would set mode 1, whose abort lets queued kernels run on incomplete data.
 """
 _FULL: Final = {errno.ENOSPC, errno.EDQUOT}
 
@@ -154,7 +154,10 @@ def python_of(spec: JobSpec) -> str:
 
 
 def visible_devices_env(devices: Sequence[int] | None, given: str) -> dict[str, str]:
-    """Return the CUDA_VISIBLE_DEVICES that selects `devices`, which are indices into the agent's value `given`."""
+    """Return the CUDA_VISIBLE_DEVICES that selects `devices`, which are indices into the agent's value `given`.
+
+    For example, the devices [1] of "2,3" give "3".
+    """
     if devices is None:
         return {}
     visible = [name.strip() for name in given.split(",") if name.strip()]
@@ -196,12 +199,13 @@ def describe_error(error: LaunchError | OSError, path: Path) -> str:
 
 
 def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
-    """Choose the port for a store on this node. If it is taken before torchrun binds it, the launch is retried.
+    """Choose MASTER_PORT, for torch's TCPStore. If it is taken before torchrun binds it, the launch is retried.
 
     Raises LaunchError if the job needs a port that is taken.
     """
     options = spec.torchrun
-    if options is None or not options.port or spec.joins_tasks:  # the first task hosts its own store on that port
+    # With srun's tasks, the script itself listens on the requested port, so zrun's torchrun needs another.
+    if options is None or not options.port or spec.joins_tasks:
         return free_port()
     if is_free(options.port):
         return options.port
@@ -285,7 +289,9 @@ def environment(
     if spec.torchrun is None:
         variables["PYTHONUNBUFFERED"] = "1"
     checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
-    # RANK_PATH makes zrun's rank-side packages importable for an interpreter that does not have zrun installed.
+
+    # RANK_PATH makes zrun's rank-side packages importable. A torchrun-style command should keep its PYTHONPATH as it
+    # is, so it gets RANK_PATH only if its interpreter might not find zrun otherwise.
     may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in job_variables
     if spec.torchrun is None or may_lack_zrun:
         variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
@@ -305,7 +311,7 @@ def environment(
         env.SETTINGS: settings(spec, plan).to_json(),
     }
 
-    # `env.get` and `env.select` below read the agent's own environment.
+    # `env.get` and `env.select` read the agent's own environment, some of which is passed on to the ranks.
     if (selection := device_selection(spec, submitted)) is not None:
         variables[GPUS] = selection
     if not spec.observe:
@@ -313,9 +319,10 @@ def environment(
     variables |= visible_devices_env(plan.devices, env.get(GPUS))
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
-    # The network interface is only a default, so it stands on the left.
+    # `rank_variables` chooses the network interface for Gloo and NCCL. The user's own choice overrides it.
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables
 
+    # torch has several names for the variable with the flight recorder's path. The user may have set any of them.
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
         variables[env.FLIGHT_DUMP_FILES[0]] = str(torch_dump_dir(paths.torchrun_dir) / "rank_")
     if shim is not None:
@@ -328,8 +335,7 @@ def environment(
 
     if spec.logs.line_buffered:
         variables |= line_buffering_env(variables)
-    # `is_task` holds whenever srun would have started the script: for `joins_tasks`, and also for a task that runs as a
-    # command of its own. Both must get Slurm's warning signals.
+    # A script that srun would have started directly must get Slurm's warning signals. This variable marks it.
     if spec.is_task:
         variables[env.TASK] = "1"
     # The job's command may call a launcher itself, as a shell script calls torchrun. zrun then hosts that launch.
@@ -342,6 +348,7 @@ def _describe_peers(plan: LaunchPlan) -> Peers:
     """Tell the ranks where all nodes serve their snapshots, and which nodes, the *siblings*, share this host."""
     nodes = [(peer.address, peer.port) for peer in plan.peers]
     siblings = plan.siblings()
+    # If all nodes have equally many ranks, a rank computes this list itself.
     sibling_ranks = []
     if plan.uneven:
         sibling_ranks = [rank for sibling in siblings for rank in plan.ranks_of(sibling, plan.nproc)]
@@ -351,19 +358,8 @@ def _describe_peers(plan: LaunchPlan) -> Peers:
 def _inherit(
     spec: JobSpec, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get.
-
-    `without_own` removes ZRUN_*. `without_launchers` also removes what another launcher has set, such as RANK.
-
-    After a torchrun-style command, the ranks must see what the user's own launcher would have given them. The torchrun
-    that zrun starts would read or overwrite some of that. So these variables travel as JSON in env.VARIABLES, and each
-    rank applies them as it boots. For example:
-
-        "PET_NNODES": "2"                        an option that was meant for the user's torchrun
-        "TORCHELASTIC_MAX_RESTARTS": "3"         the user's value, whereas zrun's torchrun sets 0
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"   torchrun's default, since this form must behave like torchrun
-        "OMP_NUM_THREADS": None                  unset it: the user's launcher lacks this default (`no_defaults`)
-    """
+    """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
+    # `without_own` removes ZRUN_*. `without_launchers` also removes what another launcher has set, such as RANK.
     if spec.torchrun is None:
         variables, dropped = env.without_launchers(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
@@ -385,8 +381,10 @@ def _torchrun_variables(options: Torchrun, plan: LaunchPlan, job: str) -> dict[s
     variables = {
         "ROLE_NAME": options.role,
         "TORCHELASTIC_RUN_ID": options.run_id or str(same_in_all_attempts),
+        # zrun may restart more often than the user has asked torchrun to. The limit must not be below the count.
         "TORCHELASTIC_MAX_RESTARTS": str(max(options.max_restarts, plan.attempt - 1)),
     }
+    # The user's address is valid only on the machine where the command was given. The job may be resumed elsewhere.
     if options.address and options.host == socket.gethostname():
         variables["MASTER_ADDR"] = options.address
     return variables

@@ -7,6 +7,9 @@ Exits are detected by pidfd, and the status is read from the zombie. Standard li
     a rank that was a standby              waitpid                      "rank-exited"
     a child of torchrun or of the script   /proc/PID/stat               "rank-exited"
 
+A *member* is a worker that the script has started itself, as with `mp.spawn`, and that has joined a process group of
+torch's. Its exit is reported like a rank's. But the script stays in control of it, so `signal` leaves it out.
+
 A `Proc` is a pid with its start time, which tells the process from a later one with the same pid.
 """
 
@@ -33,6 +36,7 @@ class WatchedProcess:
     pidfd: int | None
     """None where the kernel has no pidfd: the process is polled."""
     name: str
+    """It is "rank", MEMBER, or the name in the agent's spawn request."""
     rank: int | None = None
     spawn: int = 0
     """The agent's id for the spawn request."""
@@ -40,7 +44,7 @@ class WatchedProcess:
 
 @dataclass(slots=True)
 class ExpectedRanks:
-    """Ranks that torchrun will start as its own children."""
+    """The `count` ranks from number `first` that torchrun, with the pid `parent`, will start. `known` are found."""
 
     parent: int
     first: int
@@ -65,7 +69,7 @@ class ChildWatch:
         self._expecting: ExpectedRanks | None = None
         self._proc_shows_exit_status = kernel_tables.reports_exit_status()
         self.woken_unix = time.time()
-        """When the shim last woke up, which is closer to an exit than the time of its report."""
+        """When the shim last woke up. The shim sets it, and it is reported as the time of an exit."""
 
     def __len__(self) -> int:
         return len(self._watched)
@@ -86,10 +90,7 @@ class ChildWatch:
             self._expecting = ExpectedRanks(pid, ranks[0], ranks[1])
 
     def add_rank(self, rank: int, proc: Proc, *, is_member: bool = False) -> None:
-        """Watch a child of torchrun or of the script, or a standby that has become a rank.
-
-        A *member* of one of the script's process groups is not signalled, and its number need not be unique.
-        """
+        """Watch a rank or a member. Only a rank's start is reported, and only its number must be unique."""
         if not is_member:
             self._send({"said": "rank", "rank": rank, "pid": proc.pid, "started": proc.started})
             self._watch(proc, "rank", rank)
@@ -114,18 +115,14 @@ class ChildWatch:
 
     @property
     def pids(self) -> list[int]:
-        """The watched processes, without members. Whatever else outlives the ranks, a member too, is a *stray*."""
+        """The pids of the ranks and of the processes that the shim has spawned. Members are left out."""
         return [pid for pid, watched in self._watched.items() if watched.name != MEMBER]
 
     def all_pidfds(self) -> list[int]:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
 
     def signal(self, ranks: list[int], number: int) -> None:
-        """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too.
-
-        Two signals go only to a Python rank itself: SIGTERM, and Slurm's warning to an srun task. They would otherwise
-        kill the loader's workers while the script's handler saves.
-        """
+        """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too."""
         for watched in self._watched.values():
             if watched.name != MEMBER and watched.rank in ranks:
                 pid = watched.proc.pid
@@ -207,15 +204,16 @@ class ChildWatch:
         ranks = [watched for watched in self._watched.values() if watched.rank is not None]
         for watched in ranks:
             if watched.pidfd is not None and watched.pidfd not in fds:
-                continue
+                continue  # its pidfd is not readable, so it still runs
             stat = procfs.read_stat(watched.proc.pid)
             # The process has been reaped already, so its status is lost.
             if stat is None or stat.started != watched.proc.started:
                 self._ended(watched, None)
-            elif not stat.alive and stat.ppid != os.getpid():
+            elif not stat.alive and stat.ppid != os.getpid():  # `reap` reports the shim's own children
                 self._ended(watched, stat.exit_status if self._proc_shows_exit_status else None, stat.ppid)
 
     def _ended(self, watched: WatchedProcess, status: int | None, parent: int = 0) -> None:
+        """Stop watching a process, and report its wait `status`, or None if that is unknown. `parent` is a pid."""
         if watched.pidfd is not None:
             self._selector.unregister(watched.pidfd)
             os.close(watched.pidfd)

@@ -28,9 +28,18 @@ from zrun.state.components import rng
 
 
 class LoadedState:
-    """The saved copies, from the load until `release`. Meanwhile, the script runs the start of its epoch again.
+    """Holds the saved values while the restarted script runs up to the step at which it was saved.
 
-    `refuse` ends the attempt.
+    On the way, the script repeats the *prologue*: the code between the start of the epoch and the step loop. That may
+    overwrite what has been restored. So reentry.py calls `restore_variables` several times, and `undo_prologue` and
+    `compare` once the script has arrived. `release` then frees the copies.
+
+    Args:
+        loop: The script's training loop. Its `state.loaded` has what was read from the save.
+        components: The models and optimizers.
+        followed: The script's *passes*, each of which is one iteration over a DataLoader.
+        refuse: Ends the attempt.
+
     """
 
     def __init__(
@@ -43,6 +52,7 @@ class LoadedState:
         self.refuse = refuse
         self._state = loop.state
         self._own = loop.nest.own
+        """Tells the script's code from that of libraries."""
         self._components = components
         self._passes = followed
 
@@ -55,12 +65,15 @@ class LoadedState:
         self._stored = loop.state.loaded
 
         self.graph, facts = Graph.from_state_dict(self._stored["graph"])
+        # Leave out the variables that the job lists in `checkpoint.transient`.
         self.graph.exempt(Exemptions().covers)
         self.facts = Facts(**facts)
         """What was saved beside the graph, such as the position of each loop."""
         self.changed = set(self.facts.changed)
         """The paths of the values that training had changed before the save."""
-        for name in self.graph.modules:  # the loop may have imported it
+
+        # A module that the script imports inside its loop is not loaded yet, but its variables must be restored.
+        for name in self.graph.modules:
             with suppress(ImportError):
                 importlib.import_module(name)
 
@@ -69,19 +82,25 @@ class LoadedState:
         self.was_edited = bool(self.edited_files)
 
     def scopes_of_classes(self) -> list[Scope]:
+        """Return the class variables of the saved classes that exist in this process."""
         classes = (find_class(*name) for name in self.graph.classes.values())
         return [frames.scope_of_class(kind) for kind in classes if kind is not None]
 
     def restore_variables(self, scopes: list[Scope], *, moves_iterators: bool = False) -> GraphRestorer:
-        """Put the saved variables back. The returned restorer tells what it has found."""
+        """Put the saved variables back, and return the restorer, which knows the live object for each saved one.
+
+        Iterators get their saved positions only with `moves_iterators`, which is set once the loops have arrived.
+        """
+        # The graph refers to modules, optimizers and their tensors by name, because those are saved separately.
         held = self._components.held()
         restorer = GraphRestorer(self, Viewer(self._own, names_by_id(held)), held, final=moves_iterators)
         restorer.restore(scopes)
         return restorer
 
     def restore_idle_loaders(self, restorer: GraphRestorer) -> None:
-        """Restore the DataLoaders that were between two epochs. Each is named by its index in the graph."""
+        """Restore the DataLoaders that had no pass under way at the save."""
         idle = self._stored["idle"]
+        # Each name is the index of the loader's node in the graph, as a string such as "17".
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         self._passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
 
@@ -103,7 +122,7 @@ class LoadedState:
             raise RefusalError(f"{name} is not as it was")
 
     def continue_history(self) -> None:
-        """Tell this attempt's saves what training has changed in the earlier attempts."""
+        """Carry over which values the earlier attempts have changed, so that later saves count them as changed too."""
         history = self._state.history
         history.changed = set(self.changed)
         history.large.changed = set(self.facts.changed_large)
@@ -116,10 +135,10 @@ class LoadedState:
         self._state.loaded = None
         self._weights.buffers.clear()
 
-    # Called while the variables are restored
+    # Callbacks for GraphRestorer
 
     def is_reading(self, value: Any, name: str) -> bool:
-        """Return whether a live value is a reading of this process's clock, such as `time.time()`."""
+        """Return whether the variable `name` holds a clock reading of this process, as after `start = time.time()`."""
         return self._state.history.clocks.clock_of(value, object, name) is not None
 
     def pass_state(self, number: int) -> Mapping[str, Any]:
@@ -128,9 +147,13 @@ class LoadedState:
         return state
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:
-        """Return an iterator that continues the saved pass `number`. A pass is restored only once."""
+        """Return an iterator that continues the saved pass `number`. A pass is restored only once.
+
+        `iterator` is the one that the restarted script has in its place, or MISSING if it has none yet.
+        """
         loop_pass = None if iterator is MISSING else passes.pass_of(iterator)
         if loop_pass is not None and loop_pass.restored == number:
             return iterator
         existing = None if iterator is MISSING else iterator
+        # With `serves`, the iterator would first yield placeholders for the batches that were read before the save.
         return self._passes.restore(number, self.pass_state(number), existing, loader, serves=False)

@@ -1,20 +1,21 @@
-"""Edits the loops around the training step, so that a restarted script can skip to the saved pass of each.
+"""Edits the loops around the training step, so that a restarted script can skip to the saved iteration of each.
 
 Line numbers stay as they are. `level` is 0 for the outermost loop, and reentry.py answers the calls. A loop becomes:
 
-try:
-    HOOKS.enter(level)
-    for target in HOOKS.over(level, iterable):
-        if HOOKS.skips(level):
-            continue
-        ...
-    else:
-        HOOKS.leave(level)
-        ...
-finally:
-    HOOKS.leave(level)
+    try:
+        HOOKS.enter(level)                          # loads the saved state
+        for target in HOOKS.over(level, iterable):  # prepares the iterable for skipping
+            if HOOKS.skips(level):                  # true until the saved iteration
+                continue
+            ...
+        else:                                       # only if the script's loop has an `else`
+            HOOKS.leave(level)
+            ...
+    finally:
+        HOOKS.leave(level)                          # refuses the resume if the saved iteration never came
 
-A `while` loop gets `while HOOKS.awaits(level) or test`, because the saved pass may have made its own test false.
+`while test` becomes `while HOOKS.awaits(level) or test`, which forces the loop into the saved iteration. The restored
+variables are from the middle of that iteration, and may make `test` false already.
 """
 
 import ast
@@ -40,10 +41,12 @@ if {hooks}.skips({level}):
     continue
 {hooks}.leave({level})
 """
-"""The five statements from which `_Editor` takes its parts. The `None` is replaced by a `while` loop's test."""
+"""Five separate fragments, which never run in this order. `_Editor` parses them, and fits each into the loop."""
 
 
 class _Editor(ast.NodeTransformer):
+    """Edits the loops in `levels`, which maps the first line of each to its level."""
+
     def __init__(self, levels: Mapping[int, int]) -> None:
         self._levels = levels
 
@@ -54,7 +57,7 @@ class _Editor(ast.NodeTransformer):
         return self._edit(node)
 
     def _edit(self, loop: syntax.Loop) -> ast.AST:
-        self.generic_visit(loop)
+        self.generic_visit(loop)  # edit the inner loops first
         if loop.lineno not in self._levels:
             return loop
 
@@ -68,9 +71,11 @@ class _Editor(ast.NodeTransformer):
         assert isinstance(over.value, ast.Call)
 
         if isinstance(loop, ast.For):
+            # `over(level)` becomes `over(level, iterable)`.
             over.value.args.append(loop.iter)
             loop.iter = over.value
         else:
+            # `awaits(level) or None` becomes `awaits(level) or test`.
             assert isinstance(awaits, ast.Expr)
             assert isinstance(awaits.value, ast.BoolOp)
             awaits.value.values[1] = loop.test

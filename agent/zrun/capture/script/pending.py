@@ -1,12 +1,14 @@
-"""Refuses a nest for which the interpreter holds values that are in no variable, and so cannot be saved.
+"""Checks that the script's training loop depends on no value that is in no variable, since zrun saves only variables.
 
-Those are the first parts of an expression that calls the step loop, and the managers of `with` statements. Inside the
-outermost loop, a resume would compute them again, from the weights and variables of a later moment.
+Python holds such values in two cases:
 
-For example, in `history.append((evaluate(), train_epoch()))`, the result of `evaluate()` is in no variable.
+    history.append((evaluate(), train_epoch()))   # the result of evaluate(), while the epoch trains
+    with swapped_weights(model): train_epoch()    # whatever the context manager keeps until its exit
 
-The *nest* is the *step loop*, which takes the training steps, together with the loops around it. To *refuse* is to
-raise RefusalError, after which zrun leaves the resume to the script.
+Inside the epoch loop, a resume would compute them again, from the weights and variables of a later moment. So `check`
+raises RefusalError, after which zrun leaves the resume to the script.
+
+The *step loop* takes the training steps. The *nest* has that loop and those around it as its `levels`, outermost first.
 """
 
 import ast
@@ -24,17 +26,23 @@ _CLOCK: Final = re.compile(r"time|perf_counter|monotonic|\bnow\b|\bEvent\b")
 
 
 def check(nest: Nest, stack: list[FrameType]) -> None:
-    """Raise RefusalError if a frame inside the outermost loop holds such a value."""
+    """Raise RefusalError if a frame inside the outermost loop holds such a value.
+
+    `stack` has the script's frames, such as [module, main, train_epoch], and a *depth* is an index into it. If the
+    epoch loop is in `main`, the check begins at depth 1.
+    """
     outermost = nest.levels[0]
     # The statement that each frame is running: a call in the outer frames, and the step loop in the last.
     places = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
     for depth in range(outermost.depth, len(stack)):
         source, statement = places[depth]
+        # Only code inside the outermost loop matters: the loop itself in its frame, and the whole function further in.
         scope = outermost.loop if depth == outermost.depth else source.scope_of(stack[depth].f_code)
         assert scope is not None
         if depth < len(nest.calls) and (held := _held_value(stack[depth], source, scope, statement)):
             place = syntax.describe_line(source.file, statement.lineno)
             raise RefusalError(f"{place} holds {held} while it trains; assign that to a variable first")
+
         for enclosing in syntax.statements_at(scope, statement.lineno):
             items = enclosing.items if isinstance(enclosing, ast.With) else []
             if any(_computes_state(item, nest.own.texts()) for item in items):
@@ -45,8 +53,10 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
 def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
     """Name a value that the statement has computed before its current call, and that may have changed since."""
     call_start = _current_position(frame)
+    # Of an assignment, only the right side is examined.
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
-    # A plain variable counts only if an earlier line assigns it, or a function declares it global or nonlocal.
+    # In `total + train_epoch()`, Python holds the value of `total`. A resume may read another one if an earlier line of
+    # the scope assigns that variable, or if a function declares it global or nonlocal (`source.shared`).
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
     assigned = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
 
@@ -56,6 +66,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
             continue
         if isinstance(node, ast.Call):
             return "the result of another call"
+        # An attribute or an item, such as `stats.loss`, may always have changed.
         if not isinstance(node, ast.Name) or node.id in assigned:
             return ast.unparse(node)
     return None
@@ -63,6 +74,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
 
 def _current_position(frame: FrameType) -> tuple[int, int]:
     """Return the line and the column at which the frame's current expression begins, or zeros if they are unknown."""
+    # Python 3.10 has no `co_positions`.
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
     instruction = frame.f_lasti // 2  # each takes two bytes
     position = next(islice(positions, instruction, None), None)
@@ -78,6 +90,7 @@ def _operands(node: ast.AST) -> Iterator[ast.expr]:
         yield node
     for child in ast.iter_child_nodes(node):
         if isinstance(node, ast.Call) and child is node.func:
+            # But it may contain a call, as in `get_log().append`.
             yield from (inner for inner in ast.walk(child) if isinstance(inner, ast.Call))
         else:
             yield from _operands(child)
@@ -86,14 +99,16 @@ def _operands(node: ast.AST) -> Iterator[ast.expr]:
 def _computes_state(item: ast.withitem, texts: Mapping[str, str]) -> bool:
     """Return whether a `with` item creates a context manager of the script's that computes a value when entered.
 
-    An example keeps `backup = copy(weights)` until its exit. A timer that only reads a clock does not count.
+    For example, it may keep `backup = copy(weights)` until its exit. A timer that only reads a clock does not count.
+    `texts` has the source of each of the script's files.
     """
     if not isinstance(item.context_expr, ast.Call):
         return False
 
     name = headers.name_of_call(item.context_expr)
+    # Collect the code that runs on entry. The name may be that of a @contextmanager function, or of a class.
     entering = list(_nodes_before_yield(name, texts))
-    # With `as name`, a variable is taken to lead to the manager, whose attributes are then saved.
+    # A class is harmless in `with Manager() as manager`, because its attributes are saved through that variable.
     if item.optional_vars is None:
         entering += _nodes_of_entering_methods(name, texts)
 

@@ -1,7 +1,12 @@
 """One call of `Trainer.train`, which resumes from this job's newest state: zrun's own, or else Trainer's checkpoint.
 
-The hooks call `running` around the whole of `train`. Within it follow `plan`, `model_loaded` and `track_models`, and
-then `saving` for each checkpoint. `FrameworkCheckpoints` records those checkpoints for later attempts.
+hooks.py creates a TrainCall, and calls these methods as Trainer proceeds:
+
+    running        around the whole of `train`, to replace its argument `resume_from_checkpoint`
+    plan           when Trainer has computed its numbers of epochs and steps
+    model_loaded   before the callbacks' `on_train_begin`
+    track_models   after it
+    saving         around the writing of each checkpoint, which `FrameworkCheckpoints` records for later attempts
 """
 
 import functools
@@ -45,7 +50,7 @@ class CreateLoop(Protocol):
 
 
 class ResumingCallback(ABC):
-    """A callback that chooses among Trainer's checkpoints itself, and has Trainer save for a request."""
+    """The base of ZrunCallback, which a script may give to Trainer. It chooses among Trainer's checkpoints itself."""
 
     @abstractmethod
     def _resuming(
@@ -76,21 +81,27 @@ class TrainCall:
         self._resume: Any = None
         """The `resume_from_checkpoint` that Trainer has got, unless zrun restores its own state."""
         self._real_epochs: int | None = None
-        """The real number of epochs, if `plan` or a restore leaves another in Trainer's state."""
+        """The number of epochs to put back into Trainer's state, if the resume leaves a wrong one there."""
         self._restores_state = False
-        # If zrun has renamed the output folder for the set-up, wait for all ranks: FrameworkCheckpoints moves it back.
+
+        # Some scripts refuse to start while their output folder exists, so zrun renames it for the set-up. Creating
+        # FrameworkCheckpoints moves it back, which must wait until every rank has finished its set-up.
         await_set_ups(trainer.args.world_size)
         is_leader = is_on("trainer-resume") and getattr(trainer.args, "process_index", 0) == 0
         self._checkpoints = FrameworkCheckpoints(self._describe, _format(trainer.args.world_size), leader=is_leader)
 
     def _describe(self) -> Call:
+        """Return the settings by which a later attempt recognizes this call among the script's calls of `train`."""
         args = self.trainer.args
         path = self._requested if isinstance(self._requested, str) else None
         return describe(Path(args.output_dir).absolute(), self.trainer.model, args.learning_rate, path, vars(args))
 
     @contextmanager
     def running(self, calls: list["TrainCall"]) -> Iterator[Any]:
-        """Surround Trainer's own `train` as one of `calls`, and yield its `resume_from_checkpoint`. Collective."""
+        """Surround Trainer's own `train`, and yield its `resume_from_checkpoint`. Collective.
+
+        `calls` is the hooks' list of running calls, which includes this one for the duration of the block.
+        """
         with ExitStack() as stack:
             stack.callback(self._checkpoints.close)
             resume = self._choose(stack)
@@ -124,7 +135,7 @@ class TrainCall:
             earlier = self._checkpoints.paths
             resuming = callback._resuming(trainer, resume, earlier, superseded=position_folder is not None)  # noqa: SLF001 - hidden from the user
             resume = stack.enter_context(resuming)
-        elif source.is_of_job:
+        elif source.is_of_job:  # an earlier attempt of this job has written the checkpoint
             restore_callback_states(trainer)
         if position_folder is not None:
             self._restores_state = True
@@ -150,13 +161,14 @@ class TrainCall:
             self._checkpoints,
             None if self.loop is None else self.loop.managed,
             trainer.args.world_size,
-            sealed=has_callback,  # the callback chooses among the checkpoints itself
+            sealed=has_callback,  # with True, no checkpoint is returned, since the callback will choose one
             requested=self._list_requested,
         )
 
     def _list_requested(self) -> list[Candidate]:
         """List the requested checkpoint and the older ones, if it is in the output directory."""
         output = Path(self.trainer.args.output_dir).absolute()
+        # The argument is either a path, or True for the newest checkpoint.
         is_named = isinstance(self._requested, str)
         if not self._requested or (is_named and Path(self._requested).absolute().parent != output):
             return []
@@ -176,7 +188,10 @@ class TrainCall:
             stack.enter_context(strict_lookups.until_first_step(current_rank(), path))
 
     def adapter_checkpoint(self) -> Path | None:
-        """Return the checkpoint if it has only an adapter of `add_adapter`, which Trainer saves but cannot load."""
+        """Return the checkpoint if zrun must load it with `load_adapter`, and otherwise None.
+
+        After `model.add_adapter(...)`, Trainer saves only that PEFT adapter, and cannot load such a checkpoint.
+        """
         trainer = self.trainer
         has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
         if not isinstance(self._resume, str) or not has_injected_adapter or current_rank().attempt < 2:
@@ -192,9 +207,10 @@ class TrainCall:
         return importlib.import_module("peft").set_peft_model_state_dict(model, weights, model.active_adapters()[0])
 
     def plan(self, values: tuple[Any, ...], loader: Any) -> tuple[Any, ...]:
-        """Return Trainer's initial values, but with the epochs that a resume needs: none if the training is finished.
+        """Return the `values` that Trainer has computed for its loop, with the number of epochs that a resume needs.
 
-        Trainer checks its limits only after a step, so it would train further from its final checkpoint.
+        That number is 0 if the training is finished. Trainer checks its limits only after a step, so it would otherwise
+        train further from its final checkpoint.
         """
         rank = current_rank()
         plan = None
@@ -206,25 +222,29 @@ class TrainCall:
             return values
 
         if self.loop is not None:
+            # The loop tells whether zrun's state is that of the last step. If the global batch has changed, the
+            # remaining steps may need another number of epochs.
             is_finished = self.loop.plan(plan, loader)
             plan = self.loop.resize.adapt(plan)
         if self._resume and rank.attempt > 1:
             with guard:
                 is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
 
+        # Trainer's state will get the 0 below, or be loaded from zrun's temporary folder, which has little more than
+        # the step. The script must see the real number, so `model_loaded` puts it back.
         if is_finished or self._restores_state:
             self._real_epochs = plan.epochs
         # The first of Trainer's values is the number of epochs.
         return (0 if is_finished else plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
-        """Check the loaded weights. Call before the callbacks' `on_train_begin`, which must see them repaired."""
+        """Have the verifier compare the loaded weights with the saved ones, and reload them if they differ."""
         if self._real_epochs is not None:
             self.trainer.state.num_train_epochs = self._real_epochs
         verifier_of(current_rank()).use_model(self.trainer.model_wrapped)
 
     def track_models(self) -> None:
-        """Follow what Trainer's checkpoints omit. Call after the callbacks' `on_train_begin`."""
+        """Start watching for state that Trainer's checkpoints omit, such as a second model."""
         trainer = self.trainer
         self._checkpoints.track_model(functools.partial(model_changes, trainer), [trainer.optimizer])
         if Layer.STATE.is_disabled(current_rank().settings.disable_hooks):

@@ -1,4 +1,4 @@
-"""Finds the optimizers that hold the state of a wrapping one."""
+"""Finds the optimizers inside a wrapping one, such as SAM or Lookahead, whose state must be saved too."""
 
 import sys
 from collections.abc import Mapping
@@ -21,11 +21,17 @@ def local_optimizer(optimizer: Optimizer) -> Optimizer:
 
 
 def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
-    """Return the optimizers and all that they hold in attributes (SAM, Lookahead), each once, outermost first."""
+    """Return the optimizers and all that they hold in attributes, each once, outermost first.
+
+    For example, {"opt": sam} gains "opt/inner:base_optimizer". The first in a list `parts` is "opt/inner:parts.0".
+    """
     named_optimizers = list(optimizers.items())
     seen = {id(optimizer) for _, optimizer in named_optimizers}
-    for name, optimizer in named_optimizers:  # grows during the iteration
+    # This is a breadth-first search: an optimizer that is appended below is searched in its turn.
+    for name, optimizer in named_optimizers:
         for attribute, value in vars(local_optimizer(optimizer)).items():
+            # The candidates are the attribute's value, or its elements if it is a container. torch's `state` is not
+            # searched, because it only has the data of each parameter.
             members = {attribute: value}
             if isinstance(value, (list, tuple, dict)) and attribute != "state":
                 elements = value.values() if isinstance(value, dict) else value

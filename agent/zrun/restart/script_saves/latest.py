@@ -1,8 +1,14 @@
 """Finds the newest complete checkpoint that the script saved in an earlier attempt.
 
-A `Save` is all the files that the ranks wrote between two steps. Its `state_files` are those with training state, and
-`holds` says for each whether zrun saw weights or an optimizer in it. It is `finished` if the training went on after it,
-and `damaged` if a state file was later replaced or removed. An *export* has weights, but no optimizer state.
+A script may write full checkpoints, copies of its best model, and *exports*, which have weights but no optimizer state.
+A restart should get a full checkpoint, even if one of the others is newer.
+
+A `Save` is all the files that the ranks wrote between two steps. Lists of saves are oldest first. A save has:
+
+    state_files   the files with training state
+    holds         for each file whose content zrun saw, the flags Holds.WEIGHTS and Holds.OPTIMIZER
+    finished      whether the training went on after it, so that the fault cannot have cut it short
+    damaged       whether a state file was later replaced or removed
 """
 
 import re
@@ -40,7 +46,7 @@ class Checkpoint:
     file: str | None
     """The one file that has all the state, if there is such a file."""
     number: int | None
-    """The number in its name, if it is clear which one that is."""
+    """The number in its name, such as 500 for `ckpt-500.pt`. None if it is unclear which number that is."""
     is_export: bool = False
 
     def fill(self, word: str) -> str:
@@ -55,7 +61,7 @@ class Checkpoint:
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Return the newest complete save among those that hold the most of the training."""
-    # Reduce each save to its checkpoint. `narrow` drops other files that were written after the same step.
+    # A save may include more than its checkpoint. Drop the files that followed it, and with `narrow` unrelated folders.
     saves = [narrow(without_trailing_files(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
 
@@ -63,8 +69,11 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     fullest_contents = max(filter(None, map(_contents, usable)), key=_fullness, default=None)
     if fullest_contents is not None:
         usable = [save for save in usable if _contents(save) in (None, fullest_contents)]
+    # A copy of the best model is used only if there is nothing else.
     usable = [save for save in usable if not _is_occasional(save)] or usable
 
+    # Where zrun has not seen the contents, size tells an export. Take the newest save that is not much smaller than the
+    # largest.
     complete = [save for save in usable[:_NEWEST] if is_complete(save, saves)]
     sizes = [_size(save) for save in complete]
     for save, size in zip(complete, sizes, strict=True):
@@ -76,9 +85,10 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
 def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     """Return the save without the files that merely follow its checkpoint, such as the final model.
 
-    If the other files are known to hold the weights and the optimizer, all such files are left out. Otherwise only the
-    truncated ones are, because an intact one may be an optimizer's state that only some saves include.
+    Say that each save has `ckpt.pt`, and that the script was killed while it added `final.pt` to the last one. The
+    truncated `final.pt` must not make that checkpoint count as incomplete.
     """
+    # These are the files of an unfinished save that not all similar saves have.
     trailing_files = set(extra_files(save, saves))
     if not trailing_files:
         return save
@@ -87,6 +97,8 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     for path in save.state_files:
         if path not in trailing_files:
             contents_of_others |= save.holds.get(path, Holds.WEIGHTS)  # a file that zrun has not seen may be weights
+    # Unless the other files are a full checkpoint, an intact trailing file may be needed. It may be an optimizer's
+    # state that only some saves include. So leave out only the truncated ones.
     if contents_of_others != Holds.WEIGHTS | Holds.OPTIMIZER:
         trailing_files = {path for path in trailing_files if not file_types.is_complete(path)}
     return replace(save, files={path: kind for path, kind in save.files.items() if path not in trailing_files})
@@ -99,12 +111,11 @@ def _contents(save: Save) -> Holds | None:
 
 
 def _fullness(contents: Holds) -> tuple[Holds, Holds]:
-    """Return a key for ranking saves. Weights count for more than anything else that a save may hold."""
+    """Return a sort key for the order: optimizer alone < weights alone < both."""
     return contents & Holds.WEIGHTS, contents
 
 
 def _is_occasional(save: Save) -> bool:
-    """Whether it is named like a copy of the best model."""
     return bool(OCCASIONAL.search(save.state_files[0].name))
 
 
@@ -115,7 +126,7 @@ def is_complete(save: Save, saves: Sequence[Save]) -> bool:
 
 
 def _size(save: Save) -> float:
-    """Estimate the bytes of a save from its first files. In a save of a few files, copies of one count once."""
+    """Estimate the bytes of a save."""
     files = save.state_files
     sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
     return sum(set(sizes)) if len(files) <= 3 else sum(sizes) * len(files) / len(sizes)

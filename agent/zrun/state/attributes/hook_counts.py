@@ -1,4 +1,8 @@
-"""Counts the hooks that a script has put on its model and optimizers. They cannot be saved, only compared."""
+"""Counts the hooks that a script has put on its model and optimizers.
+
+A hook that the script has added during training, say at step 1000, is missing after a resume from step 2000. Hooks
+cannot be saved. So a save stores their numbers, and zrun warns if the resumed script has other numbers.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -8,6 +12,7 @@ from typing import Any, Final
 from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.class_names import FRAMEWORKS, package_of
 
+# The attributes in which torch keeps hooks, each with the name of that kind of hook in a warning.
 _OF_MODULES: Final = {
     "_forward_pre_hooks": "forward pre-hooks",
     "_forward_hooks": "forward hooks",
@@ -22,7 +27,10 @@ _OF_OPTIMIZERS: Final = {
 
 
 def count_hooks(finder: Attributes) -> dict[str, int]:
-    """Return their number by kind. Those of the frameworks are left out, because some are installed on demand."""
+    """Count the hooks on `finder.modules` and `finder.optimizers` by kind, as in {"forward hooks": 2}.
+
+    The frameworks' own hooks are left out, because some are installed on demand.
+    """
     counts: Counter[str] = Counter()
     for kind, hooks in _tables(finder):
         if not hooks:
@@ -34,7 +42,11 @@ def count_hooks(finder: Attributes) -> dict[str, int]:
 
 
 def differences(saved: Mapping[str, int], *moments: Mapping[str, int]) -> list[str]:
-    """Describe the kinds whose `saved` number lies outside those at the `moments` around the first resumed step."""
+    """Describe each kind of hook whose number the resume has not reproduced.
+
+    `moments` are the counts before and after the first resumed step. The script may add or remove hooks in that step,
+    so any `saved` number between the two is accepted.
+    """
     descriptions = []
     for kind in sorted(set(saved).union(*moments)):
         numbers = [moment.get(kind, 0) for moment in moments]

@@ -1,8 +1,11 @@
 """Tracks buffers that training resizes or creates, and parameters that it casts, freezes or unfreezes.
 
-Examples are a growing memory bank, and a bias that a quantized layer casts in its first forward pass. A checkpoint
-records the initial dtype and shape of each such tensor. A script that begins alike is compatible, and adopts the saved
-ones.
+Examples are a growing memory bank, and a bias that a quantized layer casts in its first forward pass. A restarted
+script builds these tensors as they were at first, so they would not fit the checkpoint. A checkpoint therefore also
+records their initial *form*, which is their dtype and shape. If the restarted script's tensors match that, they are
+given the saved form before the load.
+
+These records are among the checkpoint's *values*, its data other than tensors.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -55,8 +58,12 @@ class InitialLayout:
             for name, parameter in model.parameters.items()
             if is_lazy(parameter)
         }
+        """The parameters of modules such as LazyLinear, which have no shape before the first forward pass."""
         self._cast_by_load: set[str] = set()
-        """The parameters that `adopt` has cast. A fallback to an older checkpoint must compare their initial dtype."""
+        """The parameters that `adopt` has cast.
+
+        If that load fails, an older checkpoint is tried. It must be compared with their dtypes from before the cast.
+        """
 
         self._requires_grad = {
             f"{component}/{name}": parameter.requires_grad
@@ -96,7 +103,7 @@ class InitialLayout:
         return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
     def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
-        """Describe the changes to parameters that a load cannot repeat in a script that begins as this one did."""
+        """Describe the parameters that training has added, removed or changed in a way that `adopt` cannot repeat."""
         now = _parameter_shapes(models)
         recorded = {
             f"{component}/{name}"
@@ -127,7 +134,7 @@ class InitialLayout:
                 self._toggled.add(name)
 
     def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
-        """Give the model's tensors their dtypes and shapes in a compatible checkpoint, ready for loading."""
+        """Give the model's tensors the forms that they have in `source`. Those in `skip` are not cast or resized."""
         for name, tensor in (model.parameters | model.buffers).items():
             if is_lazy(tensor) and source.has(full_name := f"{component}/{name}"):
                 tensor.materialize(source.shape(full_name), dtype=source.dtype(full_name))
@@ -149,11 +156,12 @@ class InitialLayout:
             full_name = f"{component}/{name}"
             buffer = model.buffers.get(name)
             if name in model.parameters:
-                continue
+                continue  # `adopt` has cast it
             if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
             if not source.has(full_name):
-                if full_name not in self._initial_buffers:  # left by a newer checkpoint that failed to load
+                # If the script has not built it either, it is left from the failed load of a newer checkpoint.
+                if full_name not in self._initial_buffers:
                     model.put(name, None)
                 continue
 
@@ -161,6 +169,8 @@ class InitialLayout:
             dtype = source.dtype(full_name)
             if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
                 continue
+
+            # A buffer goes to the model's device, unless it was kept apart, like a CPU buffer of a GPU model.
             device = placement.find_device(source, full_name)
             if device is None or device.type == model.device.type:
                 device = model.device
@@ -174,9 +184,9 @@ class InitialLayout:
 
 
 class OwnModuleDtypes:
-    """The dtypes in a module that is saved through its own state_dict(). Create it before training.
+    """Tracks casts in a module that zrun saves through its own state_dict(). Create it before training.
 
-    Its load_state_dict() would silently convert the saved tensors to the initial dtypes.
+    load_state_dict() copies into the existing tensors, and so would silently undo a cast. `load` repeats the cast.
     """
 
     def __init__(self, model: ModuleIndex) -> None:

@@ -31,10 +31,11 @@ __all__ = ["Comparison", "Divergence", "Ranks", "Replicas", "sha"]
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """A replicated weight that is no longer equal. `groups`: ranks that agree with each other, largest group first."""
+    """A replicated weight that is no longer equal on all ranks."""
 
     tensor: str
     groups: list[Ranks]
+    """The sets of ranks that agree with each other, the largest first."""
 
     def __str__(self) -> str:
         outliers = sorted(rank for group in self.groups[1:] for rank in group)
@@ -45,8 +46,9 @@ class _ReplicaGroup(NamedTuple):
     """The shards that this rank shares with one replica group."""
 
     keys_digest: str
+    """A digest of the shards' keys, by which the ranks confirm that they speak of the same shards."""
     indices: list[int]
-    """In an order that is common to all its ranks."""
+    """The shards' indices on this rank. They are sorted by key, so that all ranks hash them in the same order."""
 
 
 class Replicas:
@@ -64,17 +66,21 @@ class Replicas:
         self._writers = writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
-        """The last full result. By shard index, `groups` divides the holders into sets with equal content, and `equal`
-        has the set that this rank is in. Only the lowest rank that holds a shard gets its `groups`.
+        """The result of the last full comparison. Say that shard i is equal on ranks 0 and 1, and differs on rank 2:
+
+            equal[i]    {0, 1} on ranks 0 and 1, and {2} on rank 2
+            groups[i]   [{0, 1}, {2}] on rank 0, its lowest holder, and [] on the others
         """
         self._groups: dict[str, _ReplicaGroup] = {}
+        """The replica groups that this rank is in. Each key is a text that lists the group's ranks."""
         self._count = 0
         """The number of calls of `compare`."""
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
         """Return which ranks hold shards equal to this rank's, and who writes them. Collective.
 
-        `weights` names the parameters. Raises CheckpointError on every rank if any has a `problem`.
+        `weights` names the parameters. `problem` is an error that the caller has met on this rank. If any rank has one,
+        all raise CheckpointError.
         """
         layout = [
             (shard.name, shard.local.dtype, shard.shape, shard.offsets, shard.local.shape, shard.copies)
@@ -83,6 +89,7 @@ class Replicas:
         sums: dict[int, str] = {}  # the checksums computed so far, by shard index
         self._count += 1
 
+        # After an error, `digests` is None. That forces the full comparison, which raises the error on every rank.
         digests, failure = _result_or_error(partial(self._group_digests, shards, weights, layout, sums, problem))
         digests_of_ranks = self.consensus.gather_on_rank_zero(digests)
         is_confirmed = self.consensus.broadcast_from_rank_zero(
@@ -109,9 +116,12 @@ class Replicas:
         if layout != self._layout or self._may_have_converged():
             return None
 
+        # The watch for divergence needs separate checksums of some weights. Add them to `sums` for its next `check`.
         shared = [index for group in self._groups.values() for index in group.indices]
         undecided = [index for index in shared if self._weight_watch.is_undecided(shards[index], weights)]
         _add_checksums(sums, shards, undecided)
+
+        # For the digests, checksums over packs of several tensors are enough.
         return {
             ranks: sha([group.keys_digest, pack_checksums([shards[index].local for index in group.indices])])[:32]
             for ranks, group in self._groups.items()
@@ -121,7 +131,8 @@ class Replicas:
         described, failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
         self._raise_everywhere(earlier_failure or failure)
 
-        # `compare_parts` can speak for several ranks, so its lists have one item here.
+        # `compare_parts` asks for the checksums that it needs. It lets one process act for several ranks, so its
+        # arguments and results are lists with an item per rank. Here each has one item.
         def checksums_of(indices: list[list[int]]) -> list[dict[int, str]]:
             _, checksum_failure = _result_or_error(lambda: _add_checksums(sums, shards, indices[0]))
             self._raise_everywhere(checksum_failure)
@@ -131,9 +142,9 @@ class Replicas:
         self._groups = _replica_groups(shards, self._comparison.equal)
 
     def _may_have_converged(self) -> bool:
-        """Whether to compare shards again that have differed, which is done in calls 1, 2, 4, 8 and so on.
+        """Whether it is time to check if shards that differed between ranks have become equal.
 
-        In between, they are stored for each rank, which is always safe.
+        That is done in calls 1, 2, 4, 8 and so on. In between, they are stored for each rank, which is always safe.
         """
         return self._count.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
 
@@ -166,6 +177,7 @@ class _WeightWatch:
         for index, checksum in sums.items():
             shard = shards[index]
             groups = comparison.groups[index]
+            # Only the lowest rank that holds a shard has its groups, so only that rank judges it.
             if shard.name not in weights or not groups:
                 continue
             if len(groups) == 1:  # equal on all ranks that hold it
@@ -196,6 +208,7 @@ def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Seque
 
 
 def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, _ReplicaGroup]:
+    """Group this rank's shards by the ranks on which they are `equal`. Shards without a replica are left out."""
     groups: dict[Ranks, list[int]] = {}
     for index in sorted(range(len(shards)), key=lambda index: shards[index].key):
         if len(equal[index]) > 1:

@@ -38,7 +38,10 @@ class BackgroundTask:
             raise
 
     def _run(self, acts: list[Callable[[], None]]) -> None:
-        """The task is dropped before it counts as done: freeing a tensor during Python's teardown aborts the rank."""
+        """Run the one task in `acts`. It comes in a list, so that `pop` can drop the thread's only reference to it.
+
+        Its tensors are thus freed before it counts as done. Freeing one during Python's teardown would abort the rank.
+        """
         with contextlib.suppress(OSError, AttributeError):  # only Linux has per-thread priorities
             thread = threading.get_native_id()
             os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + _NICER_BY)

@@ -1,7 +1,11 @@
-"""Chooses the frozen shards to write to the *store*, a folder beside the checkpoints that holds each only once.
+"""Writes frozen weights to disk once, so that checkpoints can refer to them instead of repeating them.
 
-It takes those that the base model's files lack, such as a random head. A FileComparison finds them, in a thread that
-may still be adding to its `not_in_files`. A shard is stored under its *content id*, which is its checksum.
+Most frozen shards are in the base model's files already. The rest, such as a randomly initialized head, go to the
+*store*, a folder beside the checkpoints. Each is stored under its *content id*, which is its checksum.
+
+A FileComparison finds out which shards those are. Its `shards` describes all frozen shards by key. Its thread works
+through the keys in `uncompared`, and adds those that the files lack to `not_in_files`. Since that may grow at any
+moment, the code here iterates over copies of it.
 """
 
 from collections.abc import Collection
@@ -18,7 +22,7 @@ from zrun.state.disk.frozen_writer import FrozenWriter
 from zrun.state.tensors.frozen_sources import FrozenShard, StoredShards
 
 _ROOM_IN_STORES: Final = 3
-"""Nothing is stored unless the disk has this multiple free, so that the script's own saves still fit."""
+"""The disk must have this many times the needed bytes free, so that the script's own saves still fit."""
 _LiveShards = list[tuple[FrozenShard, torch.Tensor]]
 """The description of each shard, and the script's tensor."""
 
@@ -28,14 +32,15 @@ class FrozenStorage:
 
     def __init__(self, train_state: TrainState, comparison: FileComparison, store: Path | None) -> None:
         self.writer: FrozenWriter | None = None
-        """Writes in the background. Its `stored` has the finished shards, and `failed` the reason for giving up."""
+        """Writes in the background. `stored` has the paths by content id, and `failed` any reason for giving up."""
         self._train_state = train_state
         self._comparison = comparison
         self._store = store
         self._changed: set[FrozenShard] = set()
+        """The shards that the script has modified or unfrozen before they could be stored."""
 
     def open(self, rank: int) -> None:
-        """Adopt what earlier attempts have stored."""
+        """Create the writer, and tell it which shards earlier attempts have stored."""
         if self._store is None:
             return
         self.writer = FrozenWriter(self._store, rank)
@@ -53,7 +58,7 @@ class FrozenStorage:
         return not self.writer.failed
 
     def unstored(self) -> set[str]:
-        """The keys of the shards that are not known to have changed, and neither in the files nor in the store."""
+        """Return the keys of the shards that still have to be stored."""
         stored = self.writer.stored if self.writer is not None else {}
         shards = {key: self._comparison.shards[key] for key in list(self._comparison.not_in_files)}
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
@@ -83,19 +88,20 @@ class FrozenStorage:
         if self.writer is None:
             return
         try:
+            # Include the shards that the comparison has not reached, since the files may turn out to lack them too.
             candidates = self._pair_with_tensors(set(self._comparison.uncompared) | self.unstored())
             self.writer.write_rest(lambda: self._unstored_among(candidates))
         except (CheckpointError, RuntimeError) as error:
             self.writer.failed = f"{type(error).__name__}: {error}"
 
     def _unstored_among(self, candidates: _LiveShards) -> _LiveShards:
-        """On the writer's thread, wait for the comparison, which may still find some of the candidates."""
+        """Wait for the comparison to end, and return the candidates that need storing. Runs on the writer's thread."""
         self._comparison.thread.wait()
         wanted = {self._comparison.shards[key] for key in self.unstored()}
         return [(shard, tensor) for shard, tensor in candidates if shard in wanted]
 
     def _pair_with_tensors(self, keys: Collection[str]) -> _LiveShards:
-        """Return those of the shards that are still frozen."""
+        """Return the description and the tensor for each key whose shard is still frozen."""
         return [
             (self._comparison.shards[shard.key], shard.local)
             for shard in self._train_state.frozen_shards()

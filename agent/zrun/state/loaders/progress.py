@@ -25,7 +25,8 @@ class RereadProgress:
         self._line_at = 0.0
 
     def advance(self, done: int) -> None:
-        self._rank.progressed()
+        """Note that `done` batches have been read."""
+        self._rank.progressed()  # so that the long read is not taken for a hang
         now = time.monotonic()
         if self._first is None:
             self._first = (done, now)

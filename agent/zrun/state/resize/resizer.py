@@ -4,10 +4,9 @@ A *resize* is a resume with other ranks, another batch size or another accumulat
 
     shift    the real step minus the *planned step*, which is where a training that always had the new size would be.
              After 100 steps, a doubled batch gives the planned step 50, and so a shift of 50
-    offset   by how many samples this epoch's order is rotated, so that the first untrained sample begins a step
-    lead     how far ahead of its count a schedule is read, so that the learning rate does not jump
-
-The Training's `protection` is its report of what a restart could rely on.
+    offset   by how many samples this epoch's order is rotated, so that the first untrained sample begins a step.
+             If 40 samples are trained and a step now takes 16, an offset of 8 puts that sample after three steps
+    lead     what is added to a scheduler's step count when its rate is computed, so that the rate does not jump
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,7 +33,10 @@ class Resizer:
         note_schedulers     before their state is loaded
         plan                once the loader exists; it changes nothing but `position`, so it may be repeated
         begin               after the restore; the loop then seeks to `position` as in any resume
-        begin_epoch, follow, record, close
+        begin_epoch         before each epoch
+        follow              while it trains, if the script can change its batch size
+        record              for each save
+        close               at the end
 
     A resize lasts: its shift, its offset and the leads of its schedules are in every later record, and apply again
     after an ordinary restart. A save of an earlier release has no record, and `saved` is then None.
@@ -42,6 +44,7 @@ class Resizer:
 
     def __init__(self, rank: RankContext) -> None:
         self.saved: SamplePosition | None = None
+        """Where the training was at the save, at its old size."""
         self.position = SamplePosition(Batching(0, 0))
         """Where this attempt begins."""
         self._rank = rank
@@ -52,6 +55,7 @@ class Resizer:
         self._fields: dict[str, Any] = {}
         """The "batching", "limit" and "shift" for `record`. It is empty before `plan`."""
         self._rotation: Patches | None = None
+        """The hooks that apply the offset to the loader, until the resumed epoch ends."""
         self._varies = False
         """The script changes its batch size or accumulation while it trains, so only other ranks are a resize."""
 
@@ -79,6 +83,8 @@ class Resizer:
         if self.saved is None:
             self.position = SamplePosition(batching, limit)
         else:
+            # A script that ramps up its batch size restarts with another size than it had at the save. That is no
+            # resize, so treat the save as if it had the present size.
             if self._varies and batching.ranks == self.saved.batching.ranks:
                 self.saved = replace(self.saved, batching=batching)
             self.position = arithmetic.carry_over(self.saved, batching, limit)
@@ -87,9 +93,10 @@ class Resizer:
 
     def begin(self, loaders: Sequence[Any], planned_steps: int | None) -> None:
         """Adapt the order and the schedules. `planned_steps` is the training's length as the script computes it."""
+        # `protection` is the rank's report of what a restart could rely on. Add whether the data can be resumed only
+        # with the same ranks, and mark the report for sending.
         protection = training_of(self._rank).protection
         protection.has_split_stream = any(map(dealing.needs_same_ranks, loaders))
-        # Have the changed report sent.
         protection.is_due = True
         if self.saved is None:
             return
@@ -112,6 +119,7 @@ class Resizer:
 
     def _move_schedule(self, schedule: Schedule, saved: SamplePosition, planned_steps: int | None) -> None:
         """Move a schedule that counts steps to the new planned step. A schedule that counts epochs stays."""
+        # `count` is how often the scheduler has been stepped. A count of 3, in epoch 3 and at step 300, must be epochs.
         counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
         if counts_epochs or not saved.planned_step:
             return
@@ -132,6 +140,7 @@ class Resizer:
             )
 
     def _report(self, saved: SamplePosition) -> None:
+        """Tell the user of the new global batch, and warn if the new order may repeat or omit samples."""
         position = self.position
         old = saved.batching
         new = position.batching

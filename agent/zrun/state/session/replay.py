@@ -21,9 +21,17 @@ from zrun.state.session.loop import END_OF_DATA, Loop
 
 
 class ReplayLoop(Loop):
-    """The request names the `batch`, a stream's `ended` epochs, and whether to `debug` the script's loop with pdb."""
+    """Replaces a Session's loop. It overrides the resume to seek to the batch, and exits after the first step.
+
+    ZRUN_REPLAY has the request, as JSON with these keys:
+
+        batch   the batch's id, which contains its *ordinal*: its number in the whole run, from 1
+        ended   the lengths of a stream's completed epochs, which are needed to locate an ordinal
+        debug   whether to enter pdb in the body of the script's loop
+    """
 
     def _preview(self) -> None:
+        """Read the request. Loop calls this early on to look at the saved state, which a replay does not use."""
         self._request = json.loads(env.get(env.REPLAY))
 
     def _resume(self, *_: Any) -> None:
@@ -32,6 +40,9 @@ class ReplayLoop(Loop):
         batch = BatchId.parse(self._request["batch"])
         if not isinstance(loader, Loader):
             raise SystemExit("zrun: there is no batch to replay: this Session has no Loader")
+
+        # The job skips its quarantined batches, but this one must be read even if it is among them. It may be listed by
+        # its id, or by its ordinal alone.
         left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
         loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
         if (actual := loader.batch_id(batch.ordinal)) != batch:
@@ -39,15 +50,18 @@ class ReplayLoop(Loop):
                 f"zrun: batch {batch.ordinal} now has the id {actual}, not {batch}\n"
                 "  check the id, or restore the data, order, seed and global batch size of the original run"
             )
+        # Skipped batches take no step. If batch 3 was skipped, 8 steps are complete before batch 10.
         self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, left_out)
 
     def begin_step(self) -> Any:
         """Announce the batch, and with `debug` break at the script's next line."""
         batch = super().begin_step()
+        # `share` describes this process's part of the global batch, which here is all of it.
         if batch is not END_OF_DATA and self.share is not None:
             text = f"zrun: step {self.step}, batch {self.batch_id}, {self.share.samples} samples, in one process"
             print(text, file=sys.stderr, flush=True)
             if self._request["debug"]:
+                # Frame 1 is zrun's iterator over the batches, and frame 2 is the code that iterates.
                 pdb.Pdb().set_trace(_user_frame(sys._getframe(2)))  # noqa: SLF001
         return batch
 

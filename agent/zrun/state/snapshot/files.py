@@ -1,6 +1,6 @@
 """Locates the snapshot files, which are anonymous files that the node's shim holds open, under /proc.
 
-Each rank has two slots.
+Each rank has two such files, its *slots*.
 """
 
 from collections.abc import Sequence
@@ -34,6 +34,7 @@ def this_node(world_size: int) -> Node:
     number = int(env.of_rank("GROUP_RANK") or 0)
     nodes = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
     peers = Peers.from_json(env.get(env.PEERS))
+    # If the nodes have different numbers of ranks, the agent gives this node's range: "4:6" means ranks 4 and 5.
     if uneven := env.get(env.NODE_RANKS):
         return Node(number, nodes, range(*map(int, uneven.split(":"))), peers.sibling_ranks)
 

@@ -8,8 +8,11 @@ is another node's copy of a slot. A slot's header describes its shards thus:
     absent           in a mirror, the indices of the blocks that were left out
     equal_on         (ranks, indices) for blocks that ranks on other hosts have too
 
-A snapshot needs every rank's slot. Take a DDP weight `w`, with ranks 0 and 1 on a node that is lost, and ranks 2 and 3
-on a node that has their mirrors. `SnapshotIndex.part` finds rank 1's `w` thus:
+A snapshot needs every rank's slot, but a slot may lack some of the rank's shards. A rank's *part* is the complete list,
+with the place of each shard's bytes.
+
+Take a DDP weight `w`, with ranks 0 and 1 on a node that is lost, and ranks 2 and 3 on a node that has their mirrors.
+`SnapshotIndex.part` finds rank 1's `w` thus:
 
 1. Rank 1's mirror lists `w` as shared, with the holder 0.
 2. Rank 0's mirror has a block for `w`. It is absent, but equal on ranks 0 to 3.
@@ -44,7 +47,7 @@ class SnapshotKey(NamedTuple):
 
 
 Place = tuple[str, Sizes, Sizes]
-"""A shard's name, offsets and local shape."""
+"""Identifies a shard on any rank: its tensor's name, its offsets in that tensor, and its own shape."""
 
 
 class StoredShard(NamedTuple):
@@ -56,7 +59,7 @@ class StoredShard(NamedTuple):
     offsets: list[int]
     local: list[int]
     copies: str
-    """The value of the shard's Replication, which says how it relates to the same shard on other ranks."""
+    """How it relates to the same shard on other ranks, such as being kept equal by DDP. A value of Replication."""
     file: str = ""
     """The slot that has the bytes, at [start, end). Empty if a mirror has left them out."""
     start: int = 0
@@ -74,12 +77,13 @@ class StoredShard(NamedTuple):
 
     @property
     def chunk(self) -> Chunk:
+        """The shard as a manifest lists it."""
         return Chunk(self.file, self.start, self.end, self.offsets, self.local, self.digest)
 
 
 @dataclass(frozen=True)
 class RankSnapshot:
-    """One rank's header and shards: from `of`, those in its slot, and from `SnapshotIndex.part`, all of them."""
+    """The content of one slot, or a rank's whole part. A part may span several slots, and has no `file` or `seal`."""
 
     header: SlotHeader
     shards: list[StoredShard]
@@ -88,7 +92,7 @@ class RankSnapshot:
 
     @classmethod
     def of(cls, header: SlotHeader, file: str, seal: str) -> "RankSnapshot":
-        """The content of a slot."""
+        """Describe the slot `file` from its header."""
         shards = _located(header["blocks"], header["spans"], file)
         for index in header.get("absent", ()):
             shards[index] = shards[index]._replace(file="")
@@ -122,9 +126,10 @@ class AssembledSnapshot:
 
 @dataclass(slots=True)
 class SnapshotIndex:
-    """An index of one job's snapshots in memory. Looking up a rank may read from another node; see merge.py."""
+    """An index of one job's snapshots in memory."""
 
     by_rank: dict[SnapshotKey, Mapping[int, RankSnapshot]] = field(default_factory=dict)
+    """`by_rank[key][rank]` is a slot. In an index of several nodes (merge.py), a lookup may read from another node."""
     files: dict[str, str] = field(default_factory=dict)
     """The path of each slot, by the file name under which a manifest refers to it."""
     worlds: dict[SnapshotKey, int] = field(default_factory=dict)
@@ -159,7 +164,7 @@ class SnapshotIndex:
         return RankSnapshot(rank_slot.header, shards)
 
     def _locate_bytes(self, key: SnapshotKey, rank: int, shard: StoredShard) -> StoredShard:
-        """The shard, or if its mirror omits it, the same bytes in a replica's slot. Nearby ranks are tried first."""
+        """Return the shard with the location of its bytes. If its mirror omits them, find them in a replica's slot."""
         if shard.file:
             return shard
 
@@ -193,6 +198,7 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
             if header.get("absent"):
                 snapshot_index.sparse.add((key, rank))
             else:
+                # Both slots of a rank may have this step. This complete one has then just replaced the other.
                 snapshot_index.sparse.discard((key, rank))
     snapshot_index.by_rank.update(by_rank)
     return snapshot_index
@@ -208,7 +214,8 @@ def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]],
 def _manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_size: int) -> Manifest:
     """Describe the ranks' shards and values as one manifest.
 
-    A shard that differs from the first holder's in its digest, dtype or whole shape gets a per-rank name.
+    Equal shards of several ranks are listed once. If a rank's shard differs from a lower rank's, as the statistics of a
+    BatchNorm may, it is listed under a name that includes its rank.
     """
     tensors: dict[str, TensorEntry] = {}
     digests: dict[Place, str] = {}

@@ -18,12 +18,18 @@ class SnapshotShare:
     """The shards that one rank copies."""
 
     replicas: Comparison
-    """What the share was computed from: for each shard, the ranks with `equal` content, and its `writers` to disk."""
+    """The comparison of the ranks' shards from which the share was computed."""
     indices: list[int]
-    """Their indices among all shards of the rank."""
+    """The indices of the shards to copy, among all shards of the rank."""
     bytes: int
     header_fields: dict[str, Any]
-    """How the header of the rank's snapshot describes them."""
+    """The fields that describe the share in the header of the rank's snapshot:
+
+        blocks      the metadata of each shard that the rank copies
+        shared      [neighbour, metadata] for each shard that a neighbour copies instead
+        elsewhere   the positions in `blocks` of the shards that another host has too
+        equal_on    the same positions, grouped as [ranks that have these shards, positions]
+    """
 
 
 def find_share(
@@ -50,7 +56,12 @@ def find_share(
 
 
 def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[int]) -> list[int]:
-    """Return, for each shard, the rank of this node that copies it."""
+    """Return, for each shard, the rank of this node that copies it.
+
+    Say that ranks 0 and 1 are neighbours, and both have the shards a, b and c, of 4, 3 and 2 MB. In a checkpoint, rank
+    0 writes a, and another node writes the rest. Rank 0 then copies a. Rank 1 gets b, and also c, because its 3 MB are
+    still the smaller load. The result is [0, 1, 1].
+    """
     shards = state.shards
     on_this_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
     local_writers = [on_this_node[ranks] for ranks in state.replicas.writers]
@@ -76,7 +87,10 @@ def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[i
 
 
 def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
-    """Return the positions in the share of the shards with a replica on another host, by the ranks that have them."""
+    """Group the positions in `equal` by their ranks, and keep the groups that reach beyond this host.
+
+    On a host with ranks 0 and 1, [{0, 2}, {0, 1}, {0, 2}] gives {{0, 2}: [0, 2]}.
+    """
     groups: dict[Ranks, list[int]] = {}
     for position, ranks in enumerate(equal):
         groups.setdefault(ranks, []).append(position)

@@ -11,6 +11,7 @@ from zrun.watch.native import extension
 _MIN_BYTES: Final = 16 << 10
 """Below this size, the call through ctypes costs more than it saves."""
 _PROBE: Final = hashlib.shake_128(b"crc32").digest(_MIN_BYTES + 77)
+"""Data for a self-test. It is long enough for the native code, and its odd length leaves a partial block."""
 
 
 def load() -> digest.Crc32 | None:

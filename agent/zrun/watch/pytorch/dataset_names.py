@@ -69,7 +69,7 @@ def _length(dataset: Any) -> int:
 
 
 def shuffles(sampler: Any) -> bool:
-    """Return whether a sampler shuffles. Batch samplers and their wrappers are skipped, as a resume changes them."""
+    """Return whether a sampler shuffles. Look through batch samplers and wrappers, which a resume may replace."""
     for _ in range(_MAX_WRAPPERS):
         if isinstance(sampler, DistributedSampler):
             return sampler.shuffle

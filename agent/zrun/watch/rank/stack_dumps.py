@@ -1,12 +1,16 @@
 """Dumps stacks on request and at fatal signals, and allows a debugger to attach.
 
-On DUMP_SIGNAL, the watcher thread writes the stacks while it holds the GIL, so no frame can change. If the watcher is
-silent, as when native code holds the GIL, STUCK_SIGNAL has faulthandler write the stack of the interrupted thread,
-normally the main one. The others may still run, and reading their frames occasionally crashes a healthy process. Both
-are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2.
+The agent asks for stacks with three signals:
 
-A loader's worker has no watcher thread, so `serve_in_worker` starts a thread that answers WORKER_SIGNAL. A spawned
-worker runs this file by its path, under the name IN_WORKER. So the file imports only the standard library.
+- DUMP_SIGNAL is the usual request. zrun's *watcher*, a background thread in each rank, writes the stacks of all other
+  threads. It holds the GIL, so no frame can change meanwhile.
+- STUCK_SIGNAL follows if the watcher does not answer, as when native code holds the GIL. faulthandler needs no GIL. It
+  writes only the interrupted thread, because reading the frames of running threads can crash a healthy process.
+- WORKER_SIGNAL goes to a DataLoader's worker. That has no watcher, so `serve_in_worker` starts a thread to answer.
+
+The first two are real-time signals, because scripts and schedulers use SIGUSR1 and SIGUSR2.
+
+A spawned worker runs this file by its path, with IN_WORKER as `__name__`. So it imports only the standard library.
 """
 
 import _thread
@@ -40,7 +44,7 @@ _MFD_CLOEXEC: Final = 1
 MAX_FRAMES: Final = 100
 """The maximum number of frames per thread, as in faulthandler."""
 _DUPLICATE_WINDOW_S: Final = 0.5
-"""One request arrives twice within this time: through the wakeup pipe, then through the Python handler."""
+"""A signal handler that runs this soon after a dump belongs to the request that the dump has answered."""
 _PR_SET_PTRACER: Final = 0x59616D61
 _ANYBODY: Final = ctypes.c_ulong(-1)
 
@@ -56,20 +60,28 @@ class StackDumper:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         faulthandler.enable(self._descriptor, all_threads=True)
         faulthandler.unregister(STUCK_SIGNAL)  # a forked rank has the script's registration
-        signal.signal(STUCK_SIGNAL, signal.SIG_IGN)  # faulthandler restores this at interpreter shutdown
+        # At shutdown, faulthandler restores the previous action. The default one would let a late signal kill the rank.
+        signal.signal(STUCK_SIGNAL, signal.SIG_IGN)
         faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=False, chain=False)
         self._is_dump_requested = False
         self._written_at = -math.inf
 
     def arm(self) -> None:
-        """Route DUMP_SIGNAL to the wakeup pipe, whatever the main thread is doing."""
+        """Install the handler for DUMP_SIGNAL.
+
+        Python runs a handler only in the main thread, which may be stuck. But it writes the number of any handled
+        signal to the *wakeup pipe* at once (`signal.set_wakeup_fd`), and the watcher reads that pipe.
+        """
         signal.signal(DUMP_SIGNAL, self._ask)
         signal.siginterrupt(DUMP_SIGNAL, False)  # restart interrupted system calls
         # Early in shutdown, Python resets its handlers to the default action, which would kill the process.
         atexit.register(signal.signal, DUMP_SIGNAL, signal.SIG_IGN)
 
     def _ask(self, _signal: int, _frame: FrameType | None) -> None:
-        """Pass the request to the watcher, in case the script has replaced the wakeup pipe, as asyncio does."""
+        """Ask the watcher for a dump, unless it has just written one.
+
+        Normally it has, through the wakeup pipe. But the script may have replaced that pipe, as asyncio does.
+        """
         self._is_dump_requested = time.monotonic() - self._written_at > _DUPLICATE_WINDOW_S
 
     def look(self, signals: bytes) -> None:
@@ -95,10 +107,13 @@ def serve_in_worker() -> None:
 
 
 def _file_in_memory() -> int:
-    """Like `syscalls.anonymous_file`, which a spawned worker cannot import. conda's Python lacks the call in `os`."""
+    """Return the descriptor of an anonymous file, which shows in /proc/PID/fd with "memfd:zrun-stacks" in its name."""
+    # libc is called directly, because conda's Python lacks `os.memfd_create`.
     create = getattr(ctypes.CDLL(None), "memfd_create", None)
     if create is not None and (created := int(create(_WORKER_NAME.encode(), _MFD_CLOEXEC))) >= 0:
         return created
+
+    # Without memfd, a deleted file with such a name does the same.
     path = Path(f"/dev/shm/.{os.getpid()}-memfd:{_WORKER_NAME}")  # noqa: S108 - created exclusively
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     path.unlink()
@@ -106,6 +121,7 @@ def _file_in_memory() -> int:
 
 
 def _answer_requests(descriptor: int, main: int, named: threading.Event) -> None:
+    """Name this thread, and then write the stack of the thread `main` at each WORKER_SIGNAL, forever."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the worker's own signals are not for this thread
     with contextlib.suppress(OSError):
         Path(f"/proc/self/task/{_thread.get_native_id()}/comm").write_text(_WORKER_NAME)

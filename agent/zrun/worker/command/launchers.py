@@ -1,10 +1,10 @@
 """Takes over where a launcher is about to start its ranks. Each launcher has decided everything else by then.
 
-This runs in the Python processes below a user's command, and in a rank. It does not import any launcher.
+This runs in the Python processes below a user's command, as in `zrun bash train.sh`, and in a rank.
 
-`watch` hooks each supported launcher once the process imports it. Each has a module in launcher_hooks/, which describes
-the launch as a torchrun command line, and has stand_in.py run that as a job. If zrun declines, the launcher goes on to
-start its ranks as usual.
+`watch` hooks each supported launcher once the process imports it. The hook, in launcher_hooks/, describes the launch as
+a torchrun command line, and has zrun run that as a job. A *stand-in* is a process that only waits for this job. If zrun
+declines, the launcher goes on to start its ranks as usual.
 
     launcher                  caught when it                  this process then
     the torchrun command      starts (`at_start`)             waits for the job, and exits with its status
@@ -14,9 +14,7 @@ start its ranks as usual.
     Lightning                 is about to add ranks           stays rank 0 if it can, or else becomes a stand-in
     srun                      has its tasks form a group      becomes a stand-in, if the tasks agree
 
-A *stand-in* is a process that only waits for the job. Where the script's own process becomes one, the job's ranks run
-the script again from its first line. `CommandFolder.from_env()` is None unless a command of zrun's is above this
-process, and nothing is taken over then.
+Where the script's own process becomes a stand-in, the job's ranks run the script again from its first line.
 """
 
 import os
@@ -37,7 +35,11 @@ from zrun.worker.command.launcher_hooks.takeover import install_hooks, run_and_e
 
 
 def watch(workdir: str, arguments: list[str] | None = None) -> None:
-    """Install the hooks of each launcher once it is imported. A rank gives its script's `arguments`."""
+    """Record how this process was started, so that ranks can be started alike, and hook the launchers.
+
+    A process may call this twice: from zrun's `sitecustomize`, and as a rank with its script's `arguments`. The second
+    call only replaces the record.
+    """
     is_watching = script_start.is_recorded()
     if arguments is not None:
         script_start.record(arguments, workdir, env.snapshot())
@@ -46,6 +48,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
         script_start.record(sys.orig_argv[1:], workdir, variables)
 
+    # The keys are names in FEATURES, which lists the modules that each feature hooks.
     installers = {
         "torch-launcher": torchrun.hook,
         "single-launcher": accelerate.hook,
@@ -65,22 +68,32 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
 
 
 def at_start(words: list[str]) -> None:
-    """Call before the main program of a process. `words` are the interpreter's options, and its script or module."""
+    """Handle the launches that show in a process's command line, before its main program runs.
+
+    `words` are the interpreter's options and its script or module, such as ["-u", "-m", "torch.distributed.run"].
+    """
+    # The folder is None unless this process runs below a command of zrun's.
     folder = CommandFolder.from_env()
     if folder is None or not words:
         return
     with Guard("the take-over of this launch", warn):
         if words[-1] == "deepspeed.launcher.launch":
+            # This hook listens for the start of a subprocess and patches no module, so `os` is only a placeholder.
             install_hooks("deepspeed-launcher", deepspeed.hook, os)
         elif Path(words[-1]).name in {"torchrun", "torch.distributed.run"} and patches.is_on("torch-launcher"):
-            # Here the launcher has not yet spent seconds on importing torch.
+            # Taking over now saves the seconds in which torchrun would import torch. `is_typed` says that the arguments
+            # are as the user has typed them, not yet parsed by torchrun.
             run_and_exit(Launch(sys.argv[1:], env.get("PYTHON_EXEC") or sys.executable, is_typed=True))
         elif folder.take_dispatch(sys.orig_argv[1:]):
-            # A tool has started this process in place of a launcher (new_processes.py). It becomes a job of one rank.
+            # A tool has started this single process in place of a launcher, and a hook in that tool has announced its
+            # arguments in the folder (new_processes.py). It becomes a job of one rank.
             run_and_exit(Launch(sys.orig_argv[1:], sys.executable, is_single=True))
 
 
 def run_as_stage() -> None:
-    """Run this process's program as a job, and end as it does. Returns if zrun declines. See lightning_scripts.py."""
+    """Run this process's program as a job, and exit with its status. Returns only if zrun declines.
+
+    A *stage* is a Lightning script that the command runs without a launcher, as in `python train.py`.
+    """
     with Guard("the take-over of this program", warn):
         run_and_exit(Launch(sys.orig_argv[1:], sys.executable, is_single=True, is_stage=True))

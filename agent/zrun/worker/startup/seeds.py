@@ -1,8 +1,11 @@
 """Seeds the generators of Python, NumPy and torch, each as soon as it is imported. A script's own seeding wins.
 
-As under torchrun, the ranks of an unseeded script draw different numbers, and so do different jobs. The attempts of
-one job draw the same, so a random data split survives a restart. If the job sets `seed` or the script uses zrun's API,
-all numbers follow from that seed, and torch's are equal on all ranks, so that they build the same model.
+There are two modes:
+
+- If the job sets `seed`, or the script uses zrun's API, all numbers follow from the configured seed. torch's are equal
+  on all ranks, so that they build the same model.
+- Otherwise the seed comes from the job's id and the rank. As under torchrun, ranks and jobs then draw different
+  numbers. But the attempts of one job draw the same, so a random data split survives a restart.
 """
 
 import hashlib
@@ -23,11 +26,13 @@ _BEFORE_ANY_STEP: Final = -1
 """The step number from which the seeds of the set-up are derived."""
 _STATES: Final[dict[str, Callable[[Any], object]]] = {
     "random": lambda _: random.getstate(),
+    # NumPy's state has the generator's array at index 1, and the position in that array at index 2.
     "numpy.random": lambda module: (module.get_state()[1].tobytes(), module.get_state()[2]),
     "torch": lambda module: bytes(module.get_rng_state().tolist()),
 }
 """For each generator's module, the function that reads its state."""
 _on_api_use: list[Callable[[], object]] = []
+"""Holds the function that switches to the configured seed, as long as the seed from the job's id is in use."""
 
 
 def seed_script(rank: RankContext, arguments: list[str]) -> None:
@@ -49,7 +54,7 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
 
 
 def api_used() -> None:
-    """Switch to the job's seed when code that was loaded dynamically, and so was not scanned, uses zrun's API."""
+    """Switch to the configured seed, unless it is in use already. zrun's API calls this."""
     while _on_api_use:
         _on_api_use.pop()()
 
@@ -65,7 +70,7 @@ class _Seeder:
 
     def seed(self, name: str, module: Any) -> None:
         if self._rank.child:
-            return  # all children of the rank would draw the same numbers
+            return  # this is a child process of the rank, and all of those would draw the same numbers
         derived = derive_seeds(self._seed, self._rank.rank, _BEFORE_ANY_STEP)
         if name == "torch":
             module.manual_seed(self._seed)

@@ -2,7 +2,7 @@
 
 Once a second, the follower looks up the run's Standing, which combines its files with Slurm's view of its job:
 
-    is_held     the Slurm job may still continue the run, so following goes on
+    is_held     the run still belongs to the Slurm job, which may continue it (unrelated to `scontrol hold`)
     has_begun   an allocation of this job has started the run; until then, a verdict is that of an earlier job
     phase       ACTIVE while an allocation has the unfinished run, and UNKNOWN if Slurm does not answer
     run_state   the state in verdict.json
@@ -65,7 +65,7 @@ class SlurmFollower:
     as_json: bool
     _last_message: str = ""
     _has_history: bool = False
-    """Whether the next viewer continues a run that has had attempts, or that another viewer has shown."""
+    """Whether the run has had attempts or another viewer before, so that the next viewer shows it as continued."""
     _shown_code: int | None = None
     """The exit code of the verdict that the last viewer has printed."""
     _next_node_check_at: float = 0.0
@@ -74,7 +74,8 @@ class SlurmFollower:
         """Return the run's exit code once its Slurm job will not continue it."""
         self._has_history = bool(read_verdict(self.folder)["attempts"])
         while True:
-            # A new run that turns out to repeat an unfinished training is dropped, and the older run continues.
+            # The batch script may find that this new run repeats the training of an unfinished older one. It then drops
+            # the new run and continues the older, which is the one to follow.
             self.folder = slurm_queue.find_successor(self.folder) or self.folder
             standing = slurm_queue.look_up(self.folder)
             if standing is None:
@@ -130,9 +131,10 @@ class SlurmFollower:
         try:
             self._shown_code = viewer.run()
         except UnreachableError:
-            return
+            return  # `follow` goes on, and starts another viewer once a coordinator answers again
         except ZrunError as error:
             console.say(f"zrun: {error}")
+        # The viewer turns Ctrl-C into an exit code. Raise it again, so that the remaining runs are not followed either.
         if self._shown_code == Exit.INTERRUPTED:
             raise KeyboardInterrupt
 
@@ -163,6 +165,7 @@ class SlurmFollower:
         code = final_code(read_verdict(self.folder))
         if self._shown_code != code:  # it finished before a viewer attached
             code = Viewer(target, owner=False, as_json=self.as_json, continued=self._has_history).run()
+        # A preempted run expects a requeue, but its Slurm job is over.
         if standing.state == JobState.PREEMPTED:
             tail = _log_tail(standing) if standing.slurm_state == "FAILED" else ""
             console.say(f"zrun: {standing.describe()}, so the run does not continue; {target.resume_hint()}{tail}")
@@ -175,7 +178,7 @@ def _log_tail(standing: Standing) -> str:
 
 
 def _gives_way(folder: RunFolder) -> bool:
-    """Whether the batch script drops this run for an unfinished one."""
+    """Return whether the batch script is dropping this run to continue an older one, and tell the user if so."""
     if job := other_runs.read_match(folder):
         console.say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
     return bool(job)

@@ -2,6 +2,10 @@
 
 A user should learn early what a fault would cost, without a new line for every snapshot. The viewer passes each status
 to a ResumeNotice, which returns a line only if the resume point is of a new kind.
+
+A resume point says where the job would continue after a rank's fault. Its `source` is START if there is nothing to
+resume from. It contains two more points, `after_node_loss` and `after_allocation_loss`, for the loss of one node and of
+all. A snapshot survives the loss of its node only if it has a *mirror*, a copy on another node.
 """
 
 from typing import Final
@@ -22,15 +26,7 @@ _SETTLE_S: Final = 2.0
 
 
 class ResumeNotice:
-    """Gives one line after the first steps, and another whenever the kind of the resume point has changed.
-
-    A newer step is no change. Neither is the alternation of zrun's snapshots with a framework's checkpoints. The first
-    checkpoint and the first *mirror*, a snapshot's copy on another node, are changes if they save the job from starting
-    over.
-
-    Two things are true of every job for a moment: that it would start from step 1, and that it has no mirror yet. They
-    are shown only once they have lasted for _SETTLE_S.
-    """
+    """Gives one line after the first steps, and another whenever `_kind_of` the resume point has changed."""
 
     def __init__(self) -> None:
         self._shown_kind: tuple[object, ...] | None = None
@@ -41,6 +37,7 @@ class ResumeNotice:
     def update(self, status: JobStatus, now: float) -> str | None:
         """Return the line to print for this status, if one is due."""
         point = status["resume_point"]
+        # Under `--observe`, zrun resumes nothing, so there is nothing to say.
         if point is None or point["obstacle"] == Obstacle.OBSERVED or not _has_trained(status):
             self._latest_kind = None
             return None
@@ -65,10 +62,7 @@ def describe_resume_point(point: ResumePointStatus, subject: str) -> str:
 
 
 def describe_losses(point: ResumePointStatus) -> list[str]:
-    """Say where the job would resume after losing one node or all nodes, if that is further back than `point`.
-
-    `point` itself applies to the fault of a rank. It holds the two other answers, each with a `step` and a `text`.
-    """
+    """Say where the job would resume after losing one node or all nodes, if that is further back than `point`."""
     after_one = point.get("after_node_loss")
     after_all = point.get("after_allocation_loss")
     if after_all is None or after_all["step"] >= point["step"]:
@@ -102,7 +96,9 @@ def _has_trained(status: JobStatus) -> bool:
 
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
-    """Return a key that is equal for resume points whose difference is not worth a line."""
+    """Return a key that is equal for resume points whose difference is not worth a line, such as a newer step."""
+    # While zrun saves, the source may alternate between its snapshots and a framework's checkpoints, so it is ignored.
+    # What counts is whether a mirror is missing, and whether the loss of nodes would make the job start over.
     if point["zrun_saves"] and point["source"] != ResumeKind.START:
         fallbacks = (point.get("after_node_loss"), point.get("after_allocation_loss"))
         starts_over = [fallback is not None and fallback["source"] == ResumeKind.START for fallback in fallbacks]

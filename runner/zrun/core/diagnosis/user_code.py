@@ -37,10 +37,12 @@ def _is_torch_on_disk(path: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class UserCode:
-    """Classifies paths. `own` has the user's directories, the script's first, and `ours` has zrun's."""
+    """Tells the user's files from those of libraries and of zrun."""
 
     own: tuple[str, ...] = ()
+    """The user's directories, the script's first."""
     ours: tuple[str, ...] = ()
+    """zrun's directories."""
     is_torch: Callable[[str], bool] = _is_torch_on_disk
     """Tells whether a folder named torch outside site-packages is torch itself, as after a build from source."""
 

@@ -40,13 +40,13 @@ MIN_OWN_TIME_S: Final = 0.002
 _MIN_RANKS_PER_SLOW_NODE: Final = 2
 """A node with at least this many ranks, all slow, is reported as one slow node."""
 _MAX_PEERS: Final = 64
-"""The number of ranks with which a straggler's parts are compared."""
+"""At most this many ranks are examined to find out where a straggler's extra time goes."""
 _PARTS: Final = {
     "data": "waiting for data",
     "rest": "in the script's own work",
     "unknown": "in reads that may overlap GPU work",
 }
-"""The parts of a rank's own time."""
+"""The parts into which a time account divides a rank's own time, with the words for each in a message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class _Sample:
     """Each rank's own time in a step."""
     step_s: float
     spent: Mapping[int, Account] = field(default_factory=dict)
-    """What each rank has spent since the previous sample. Agents of earlier releases do not report it."""
+    """Each rank's time account for this window alone. It is empty unless all ranks have a usable one."""
 
     def among(self, ranks: Sequence[int]) -> "_Sample":
         own = {rank: self.own[rank] for rank in ranks if rank in self.own}
@@ -148,7 +148,7 @@ class StragglerDetector:
         self.now: list[Straggler] = []
         """The current stragglers. A parameter named `now` is the time, as usual."""
         self.stages: Mapping[int, Sequence[int]] = {}
-        """The pipeline stages of each rank, if known. Set by the caller."""
+        """The pipeline stages of each rank, which may run several. The caller sets them, if they are known."""
         self._slow_since: dict[str, float] = {}
         """Since when each node has had a straggler."""
         self._last_slow: dict[str, tuple[float, Straggler]] = {}
@@ -163,7 +163,8 @@ class StragglerDetector:
     ) -> list[Straggler]:
         """Update the current stragglers and return the new ones.
 
-        `throttled` returns a node's reasons by GPU, and `accounts` the time accounts by rank.
+        `rows` has each rank's heartbeat, and `nodes` its node. `throttled(node)` returns why the driver slows down each
+        GPU there, and `accounts()` returns the time accounts by rank.
         """
         if not self._take_sample(rows, accounts):
             return []
@@ -210,6 +211,7 @@ class StragglerDetector:
         spent = {rank: account.since(before[rank]) for rank, account in self._accounts.items() if rank in before}
         if all(rank in spent and _is_comparable(spent[rank]) for rank in rows):
             step_s = median(account.total_s / account.steps for account in spent.values())
+            # These parts are not own time. RANKS is the wait for other ranks.
             excluded_shares = {rank: spent[rank].share(Part.RANKS, Part.EVAL, Part.SAVE, Part.ZRUN) for rank in rows}
         else:
             spent = {}
@@ -230,11 +232,13 @@ class StragglerDetector:
         for rank in sorted(recent[-1].own):
             ranks_by_stage.setdefault(tuple(self.stages.get(rank, ())), []).append(rank)
 
+        # Keep each slow rank with the samples of its stage, from which its slowdown is computed below.
         samples_by_slow_rank: dict[int, Sequence[_Sample]] = {}
         for ranks in ranks_by_stage.values():
             peer_samples = [sample.among(ranks) for sample in recent]
             samples_by_slow_rank |= dict.fromkeys(_find_slow(peer_samples), peer_samples)
 
+        # Report a node as one straggler if all its ranks are slow, and otherwise each slow rank by itself.
         stragglers: list[Straggler] = []
         for node in sorted({nodes.get(rank, "") for rank in samples_by_slow_rank}):
             node_ranks = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
@@ -310,6 +314,7 @@ def _is_comparable(spent: Account) -> bool:
 
 def _slow_part(ranks: Sequence[int], recent: Sequence[_Sample]) -> tuple[str, float]:
     """Return the part on which the slowest of `ranks` spends the most extra time, and the extra seconds per step."""
+    # For each sample, the seconds by which each part exceeds the peers' median, such as {"data": 0.3, "rest": 0.05}.
     extras: list[dict[str, float]] = []
     for sample in recent:
         slowest = max(ranks, key=lambda rank: sample.own.get(rank, 0.0))
@@ -346,6 +351,7 @@ def _slowdown(ranks: Sequence[int], sample: _Sample) -> float:
 
 
 def _lost_fraction(ranks: Sequence[int], sample: _Sample) -> float:
+    """Return the share of a step for which a typical other rank waits for the slowest of `ranks`."""
     own = max(sample.own.get(rank, 0.0) for rank in ranks)
     others = [seconds for rank, seconds in sample.own.items() if rank not in ranks]
     return max(0.0, own - median(others)) / sample.step_s if others and sample.step_s > 0.0 else 0.0

@@ -12,8 +12,7 @@ The weights are, from the best to the worst:
     ECHO    a secondary failure, which only reports a lost peer or a timeout
     OURS    zrun has ended the rank
 
-A failure with a negative `rank` belongs to a whole node. Its `noticed` describes an exception that the script had
-caught in the same step.
+A failure with a negative `rank` belongs to a whole node.
 """
 
 from collections.abc import Iterable, Sequence
@@ -65,7 +64,7 @@ class Verdict:
     alike: tuple[int, ...]
     """Ranks that failed in the same way as the root cause, including its own rank."""
     same_as: str
-    """The failure's signature, which ignores numbers such as process ids, addresses and steps."""
+    """A signature by which a repeat in a later attempt is recognized. It ignores numbers such as pids and steps."""
     paths: tuple[RankPath, ...] = ()
     """The groups of ranks, if the cause is that they have taken different paths."""
 
@@ -83,7 +82,7 @@ def find_root_cause(
     """
     ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
     likeliest = ordered[0] if ordered else None
-    # Only the first three weights can prove a cause.
+    # ECHO and OURS are never the rank's own doing.
     own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
 
     if suspicion is not None and not suspicion.cleared and not _explains(own_failure, suspicion, ordered):
@@ -104,20 +103,20 @@ def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
 
 
 def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
-    """Return whether a failure explains the incident better than the suspected hang.
-
-    That holds for an exception in the suspect, unless the script caught it and then stalled; for a node failure; for
-    another rank's own failure when the suspect only exited early; and for any cause while the suspicion was neither
-    proved nor acted on.
-    """
+    """Return whether the likeliest of the `failures` explains the incident better than the suspected hang."""
     if proof is None or proof.kind is FailureKind.HUNG:
         return False
+    # `noticed` describes an exception that the script has caught. The suspect stalled afterwards, so it did hang.
     if proof.rank in suspicion.ranks and proof.noticed:
         return False
+    # A node or the suspect itself has failed, which only looked like a hang.
     if proof.kind is FailureKind.NODE or proof.rank in suspicion.ranks:
         return True
+    # The suspect has merely exited early, while another rank has a real error.
     if suspicion.kind == "early-exit" and weigh(proof) is Weight.CAUSE:
         return True
+
+    # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.
     has_ended_suspect = any(
         failure.rank in suspicion.ranks and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
         for failure in failures
@@ -126,6 +125,7 @@ def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Fa
 
 
 def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
+    """Blame the suspected ranks. The failure of the lowest one serves as evidence, without its misleading fields."""
     ranks = sorted(suspicion.ranks)
     rank = ranks[0] if ranks else None
     suspect = next((failure for failure in failures if failure.rank == rank), None)
@@ -137,8 +137,10 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
     # The host of a stalled GPU has run ahead, so its batch and collective are no evidence.
     if suspect is not None and suspicion.on_device:
         suspect = replace(suspect, batch=None, collective=None)
+    # In a deadlock or mismatch, `sides` has a rank of each party. If it is `ambiguous` which party is wrong, this
+    # rank may be healthy, and its batch must not be blamed.
     if suspect is not None and suspicion.sides and suspicion.ambiguous:
-        suspect = replace(suspect, batch=None)  # in a deadlock or mismatch, this rank may be the healthy party
+        suspect = replace(suspect, batch=None)
 
     is_early_exit = suspicion.kind == "early-exit"
     others = [failure for failure in failures if failure.rank not in suspicion.ranks]
@@ -161,6 +163,7 @@ def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
 def _failure_verdict(
     cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool
 ) -> Verdict:
+    """Blame `cause`, together with all ranks that have failed in the same way."""
     signature = failure_signature(cause)
     alike = [
         failure for failure in ordered if weigh(failure) is weigh(cause) and failure_signature(failure) == signature

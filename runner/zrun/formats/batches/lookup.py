@@ -65,11 +65,12 @@ def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
 
 
 def _describe_share(rank: int, record: RankRecord, batch: str) -> dict[str, Any] | None:
-    """Describe a *share*, which is one batch of one rank. Return None unless all of it is on record."""
+    """Describe one rank's batch, which is its *share* of a step. Return None unless all of it is on record."""
     samples = record.samples(batch)
     if samples is None:
         return None
     share: dict[str, Any] = {"rank": rank, "batch": batch, "samples": samples}
+    # A stream has no indices, so its batches are identified by their numbers in the loader's pass.
     if parts := record.stream_batches(batch):
         share["stream_batches"] = [part.number for part in parts]
     return share
@@ -101,7 +102,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         shares: list[dict[str, Any]] = []
         for rank, record in _rank_records(run.batch_records(attempt)):
             if step is None and batch is None:
-                # Nothing was asked for. The last step of the first record that has one is used for all further records.
+                # The first record that has any steps decides which is the latest, for all ranks and attempts.
                 step = max(record.steps, default=None)
             batch_ids = [batch] if batch is not None else record.steps.get(step or 0, [])
             for batch_id in batch_ids:

@@ -12,6 +12,9 @@
 A half-deleted folder must not look like a checkpoint. On a file system (a `Path`), it is therefore renamed into
 `.zrun/trash` first. Where that is impossible, as in an object store, its manifest is deleted first.
 
+Likewise, a save is normally written to a `.tmp` folder and then renamed. On storage without renames, it is *written in
+place*, under a unique name such as `step-000500.attempt-2`, and is finished once it has a manifest.
+
 Three things protect a checkpoint: a *pin* that the user has set, a reader's lock (object stores have none), and *added
 files*. Those are files that the user or a tool has put into the folder, such as an export.
 """
@@ -94,9 +97,13 @@ def select_deletable(
 ) -> list[CheckpointInfo]:
     """Return the `proposed` checkpoints that may be deleted. Raises OSError.
 
-    `ground` justifies the deletion. A Successor is a complete state that stays, and justifies it up to its own step. An
-    Occasion, such as a full disk, justifies it for any step. With None, nothing may be deleted. `requested` has the
-    steps that were saved at the user's request, which stay.
+    `ground` is the reason for deleting:
+
+        Successor(500)   a complete state of step 500 stays, so the checkpoints up to that step may go
+        an Occasion      an event such as a full disk, for which a checkpoint of any step may go
+        None             nothing may go
+
+    `requested` has the steps that were saved at the user's request, which stay.
     """
     pinned = pins.pinned(directory, proposed)
     deletable = []
@@ -116,6 +123,7 @@ def select_deletable(
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
     """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
+    # A decision's `found` is the checkpoint that it is about.
     expired = sorted((decision for decision in decided if not decision.keep), key=lambda decision: decision.found.step)
     return [decision for decision in expired if remove(directory, decision.found.path)]
 
@@ -163,9 +171,8 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
 def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
     """Get rid of an unfinished save, or of one whose step was saved again. Raises OSError.
 
-    Normally the entry moves to the trash even if it is being read, which frees its name. Its files are deleted once it
-    has no readers. An entry that was *written in place*, on storage without renames, has a unique name such as
-    `step-000500.attempt-2`, and is never moved.
+    Unlike `remove`, this moves the entry away even if it is being read, because a new save may need its name. Its files
+    are deleted once it has no readers.
 
     An entry with added files is kept: `warn` says where, and the result is False.
     """
@@ -225,8 +232,7 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
     saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        # `parse_prefix` gives (500, 2) for `step-000500.attempt-2`, a save that is written in place and is finished by
-        # its manifest. Any other save is finished by losing its `.tmp`.
+        # `parse_prefix` gives (500, 2) for `step-000500.attempt-2`, and None unless the save is written in place.
         if in_place_save := parse_prefix(name):
             if not has_manifest(entry):
                 saves.append((entry, *in_place_save))
@@ -237,6 +243,7 @@ def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
 
 def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     """List the leftovers. A save in progress is included, and differs only by its age."""
+    # The claims are keyed by attempt.
     newest_attempt = max(claims(directory), default=0)
     remains: list[Leftover] = []
     for entry, _, attempt in unfinished(directory):

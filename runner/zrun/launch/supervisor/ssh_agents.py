@@ -46,7 +46,7 @@ class Host:
     over: bool = False
     """The agent is not started again."""
     restarts: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, streak=1))
-    """Doubles the pause with each early exit. It is `exhausted` after too many crashes in a row."""
+    """Doubles the pause with each early exit, from the first on (`streak=1`). Too many crashes make it `exhausted`."""
 
     def begin(self, address: str, token: str, now: float) -> None:
         """Start the agent over ssh. The token goes through stdin, so that no command line shows it."""

@@ -36,7 +36,7 @@ _LAUNCHERS: Final = frozenset(
         "time",
     }
 )
-"""The programs with which `run` may not begin."""
+"""The programs with which `run` may not begin. Forms that zrun translates, such as `uv run`, do not get this far."""
 _UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
 """The launchers that may stay in a suggested command, because zrun translates them."""
 _LAUNCHER_MODULES: Final = frozenset(

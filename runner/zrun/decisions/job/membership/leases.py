@@ -4,11 +4,14 @@ A node stops its ranks before its lease expires, and only then may the job resta
 coordinator is not all that renews a lease. So does every collective that the node's ranks complete with all other nodes
 (agent/decisions/joint_progress.py), so an absent node may rightly still be training.
 
-The coordinator sees those collectives through a *witness*: the node of the attempt that reported last. An absent node's
-lease counts as *extended* until the witness has shown no collective for a whole lease of that absence. If the absent
-agent is proved dead, a few seconds are enough.
+The coordinator cannot ask the absent node, so it looks at a *witness*: the node of the attempt that reported last. If
+the witness's ranks complete no collective, the absent node cannot be completing one with them.
 
-Times are on the coordinator's silence clock, which leaves out the coordinator's own stalls.
+For example, the lease is 60 s, and node B last reports at time 100. The witness A shows collectives until 130, so B
+may have renewed its lease until then. B's lease counts as *extended* until A reports, at 190 or later, that its ranks
+are still standing still. If B's agent is known to be dead, DEAD_AGENT_S takes the place of the 60 s.
+
+All times leave out the periods in which the coordinator itself was stalled.
 """
 
 from collections.abc import Sequence
