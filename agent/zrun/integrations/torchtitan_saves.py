@@ -35,9 +35,9 @@ class TitanSaves(StagedSaves):
         """This step's call of torchtitan's function, which saves if that is due and returns whether it has."""
         self._has_saved = False
 
-    def after_step(self, step: int, decide: Callable[[], bool]) -> bool:
-        """Report the step, and return whether it was saved. `decide` calls the original `save_checkpoint`."""
-        self._save_if_due = decide
+    def after_step(self, step: int, save_if_due: Callable[[], bool]) -> bool:
+        """Report the step, and return whether it was saved. `save_if_due` calls the original `save_checkpoint`."""
+        self._save_if_due = save_if_due
         try:
             self.requests.step_done(step)
         except SystemExit as stop:

@@ -41,11 +41,16 @@ class ArchivedRun:
         if job not in cluster.jobs:
             raise NotFoundError(f"{folder.journal} has no record of {job}", f"see {folder.supervisor_log}")
 
-        self._record = record = cluster.jobs[job]
-        record.folder = record.run_files.folder = folder  # the directory may have been moved
-        record.series = record.views.series = Series(folder, cluster.file_writer)
+        record = cluster.jobs[job]
+        self._record = record
+        # The journal has the directory's original path, but the user may have moved it. Read all files from `folder`.
+        record.folder = folder
+        record.run_files.folder = folder
+        record.series = Series(folder, cluster.file_writer)  # the points of the dashboard's charts
+        record.views.series = record.series
         record.views.restore_from_verdict(record.run_files.read_verdict())
-        # The charts may reach beyond the last journaled event. Move the stopped clock on to their newest point.
+
+        # The replay has left the clock standing at the last journaled event. The charts may have later points.
         cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
 
         self._feed = DashboardFeed(cluster)
@@ -57,16 +62,16 @@ class ArchivedRun:
     def page(self) -> DashboardState:
         """Return the dashboard's data: the job's history as "story", and its last known status as "now"."""
         record = self._record
-        live_update = self._feed.now(record)
+        status = self._feed.now(record)
         # These two fields would need a live job. The summary has the total, and an archived run waits for no secrets.
-        live_update["total_steps"] = record.views.summary()["total_steps"]
-        live_update["secrets_missing"] = []
+        status["total_steps"] = record.views.summary()["total_steps"]
+        status["secrets_missing"] = []
 
         # Steps are journaled only now and then. If the run was cut off before its end, the charts' newest "point" may
         # therefore have a later step than the journal.
-        if not record.state.over and live_update["point"].get("attempt") == live_update["attempt"]:
-            live_update["step"] = max(live_update["step"], int(live_update["point"]["step"] or 0))
-        return {"job": record.id, "story": record.views.history(), "now": live_update}
+        if not record.state.over and status["point"].get("attempt") == status["attempt"]:
+            status["step"] = max(status["step"], int(status["point"]["step"] or 0))
+        return {"job": record.id, "story": record.views.history(), "now": status}
 
 
 def journal_files(folder: RunFolder) -> list[Path]:
@@ -86,17 +91,21 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 frozen_clock = MachineClock(monotonic=lambda: 0.0)
                 cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
                 rebuild(cluster, journal)
-                frozen_clock.restart(journal.last_at)
-                # A run that waits for its first Slurm allocation has no journal yet. Build its first event from
-                # spec.json, so that it can be shown.
+                frozen_clock.restart(journal.last_at)  # sets its time
                 if not cluster.jobs and folder.slurm_job.exists():
-                    submitted = Submitted(job, read_spec(folder)[1], str(folder.root), policy=CURRENT_POLICY)
-                    cluster.replay(Entry(1, job, 0.0, format_timestamp(folder.spec_json.stat().st_mtime), submitted))
+                    cluster.replay(_submission_entry(job, folder))
         except (JournalError, OSError) as error:
             # The message should name the user's journal, not the copy.
             message = str(error).replace(temporary, str(folder.root))
             raise JournalError(message, f"`zrun describe {job}` and `zrun logs {job}` do not need it") from error
     return cluster
+
+
+def _submission_entry(job: str, folder: RunFolder) -> Entry:
+    """Build the first journal entry for a run that has none, because it still waits for its first Slurm allocation."""
+    _, spec_json = read_spec(folder)
+    submitted = Submitted(job, spec_json, str(folder.root), policy=CURRENT_POLICY)
+    return Entry(n=1, job=job, at=0.0, wall=format_timestamp(folder.spec_json.stat().st_mtime), event=submitted)
 
 
 class _NullWriter(FileWriter):

@@ -54,7 +54,7 @@ from zrun.launch.same_command import Command, mark_twins
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
-_ONLY_ONCE: Final = ("fresh", "step", "skip-batches")
+_FIRST_ATTEMPT_OPTIONS: Final = ("fresh", "step", "skip-batches")
 """These options discard progress. If zrun restarts the command, they would undo the work of its earlier attempt."""
 
 
@@ -86,19 +86,20 @@ class CommandPart(RunObserver):
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
 
-        # Name the launch after its script, which is its first word. A script that the command has just written to a
-        # temporary file has a random name, so the launch is then called "launch".
         invocation = launch_command.describe(spec, context, folder.started_at())
-        is_temporary = invocation.own_words[0].is_written and not invocation.own_words[0].is_place
+        # Name the launch after its script. But if the command has just written the script, and stores no results under
+        # its name, it is taken for a temporary file whose name will be different next time.
+        script_word = invocation.own_words[0]
+        is_temporary = script_word.is_written and not script_word.is_place
         self._script = _name_script("launch" if is_temporary else spec.name, context)
-        # `position` is the number of earlier launches of the same script.
-        position = folder.note("names", self._script).count(self._script)
+        earlier_scripts = folder.note("names", self._script)
+        position = earlier_scripts.count(self._script)  # 0 for the first launch of this script
         name = self._numbered_name(position) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
         # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
         is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
-        self._command = LaunchCommand(
+        self._matcher = LaunchCommand(
             Path(context.runs),
             msgspec.structs.replace(spec, name=name),
             slurm_job.from_env(),
@@ -118,13 +119,13 @@ class CommandPart(RunObserver):
         """
 
         # Find the run that it had last time, and the one that `--resume` gives it.
-        self._last_run = self._find_last() if self.is_first else None
+        self._last_run = self._find_last_run() if self.is_first else None
         if self._was_begun_by_this_command():
-            options = {name: value for name, value in context.options.items() if name not in _ONLY_ONCE}
+            options = {name: value for name, value in context.options.items() if name not in _FIRST_ATTEMPT_OPTIONS}
             self._context = replace(context, options=options)
-            self._command = replace(self._command, fresh=False)
+            self._matcher = replace(self._matcher, fresh=False)
         self._requested_run = self._find_requested_run() if self.is_first else None
-        self.spec = self._assign_name_and_dir(self._command.spec, position)
+        self.spec = self._assign_name_and_dir(self._matcher.spec, position)
 
     # The launch's name, and its earlier runs
 
@@ -147,22 +148,28 @@ class CommandPart(RunObserver):
 
     def _read_earlier(self, folder: RunFolder) -> EarlierLaunch | None:
         """Return this node's record of the launch that has used the run in `folder`, if there is one."""
-        return finished_launches.find_earlier(folder, self._node, self._command.old_command)
+        return finished_launches.find_earlier(folder, self._node, self._matcher.old_command)
 
-    def _find_last(self) -> PastRun | None:
-        """Return the newest run of this very launch, if possible one that has read today's settings files."""
-        # Releases up to 0.4.0 recorded no `caller`, and told equal launches apart only by their positions. If this
-        # launch matches such runs at several positions, it could be any of them, so they are marked as twins.
+    def _find_last_run(self) -> PastRun | None:
+        """Return the newest run of this very launch. Prefer one whose code and settings files are unchanged."""
+        self._mark_twins_of_old_releases()
+        own_runs = self._matcher.own_runs()
+        for run in own_runs:
+            if not run.edited:
+                return run
+        return own_runs[0] if own_runs else None
+
+    def _mark_twins_of_old_releases(self) -> None:
+        """Mark the matching runs of releases up to 0.4.0 as twins, if this launch could be any of them.
+
+        Those releases told equal launches apart only by their numbers. Their records are those without a `caller`.
+        """
         launches = {
-            run.folder: earlier for run in self._command.own_runs() if (earlier := self._read_earlier(run.folder))
+            run.folder: earlier for run in self._matcher.own_runs() if (earlier := self._read_earlier(run.folder))
         }
-        launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
-        if len({earlier.record.number for earlier in launches.values()}) > 1:
-            # This writes to the runs' records, so the runs are read again below.
-            mark_twins(launches)
-
-        own_runs = self._command.own_runs()
-        return next((run for run in own_runs if not run.edited), own_runs[0] if own_runs else None)
+        old_launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
+        if len({earlier.record.number for earlier in old_launches.values()}) > 1:
+            mark_twins(old_launches)
 
     def _was_begun_by_this_command(self) -> bool:
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
@@ -183,9 +190,9 @@ class CommandPart(RunObserver):
 
     def _find_only_similar(self) -> PastRun | None:
         """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
-        family_runs = [self._command.see(folder) for folder in self._family]
+        family_runs = [self._matcher.see(folder) for folder in self._family]
         similar = [run for run in family_runs if run.match and not run.match.other_arguments]
-        return similar[0] if len(similar) == 1 and similar[0].job not in self._command.used else None
+        return similar[0] if len(similar) == 1 and similar[0].job not in self._matcher.used else None
 
     def _find_by_requested_id(self, job: str) -> RunFolder | None:
         """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
@@ -196,20 +203,31 @@ class CommandPart(RunObserver):
 
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
             """Return a sort key that prefers few differences, then unedited files, then the same position."""
-            run = self._command.see(folder)
+            run = self._matcher.see(folder)
             earlier = self._read_earlier(folder)
             # The position only breaks ties, because it changes whenever a sweep skips a member.
             has_other_position = earlier is None or earlier.record.number != self._number
             return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
 
-        unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._command.used}
+        unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._matcher.used}
         if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
             return None
         # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
-        if self._command.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options:
+        if self._matcher.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options:
             return None
         is_taken = bool(self._command_folder.note("resumed"))  # only the first launch to get here has the run
         return None if is_taken else unused_runs[job]
+
+    def _find_own_run(self) -> RunFolder | None:
+        """Return the earlier run whose name and checkpoint folder this launch keeps, if there is one."""
+        if self._requested_run is not None:
+            return self._requested_run
+        last = self._last_run
+        if last and last.match and not last.match.has_twin:
+            return last.folder
+        if self._matcher.named and self._family:  # `--name` identifies the run
+            return self._family[0]
+        return None
 
     def _assign_name_and_dir(self, spec: JobSpec, position: int) -> JobSpec:
         """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share.
@@ -217,12 +235,7 @@ class CommandPart(RunObserver):
         With `checkpoint.dir: /ckpt`, two launches of train.py get /ckpt/train and /ckpt/train-2. A launch that has an
         earlier run keeps that run's folder. A relative path lies inside each run's directory, and so is not shared.
         """
-        last = self._last_run
-        own_run = self._requested_run
-        if own_run is None and last and last.match and not last.match.has_twin:
-            own_run = last.folder
-        if own_run is None and self._command.named and self._family:
-            own_run = self._family[0]
+        own_run = self._find_own_run()
         if own_run is not None:
             spec = msgspec.structs.replace(spec, name=read_spec(own_run)["name"])
 
@@ -243,7 +256,7 @@ class CommandPart(RunObserver):
 
     def command(self) -> Command:
         """Return the object that chooses this launch's run. Despite its name, it stands for this launch alone."""
-        command = replace(self._command, spec=self.spec)
+        command = replace(self._matcher, spec=self.spec)
         if self._requested_run is None:
             return command
         options = self._context.options
@@ -263,7 +276,7 @@ class CommandPart(RunObserver):
 
         # These are the result files that no longer hold what the launch wrote to them.
         lost_results = launch_output.lost_results(last.record.results)
-        if obstacle := self._find_obstacle(run, last) or self._find_overwritten(lost_results):
+        if obstacle := self._find_reason_to_rerun(run, last) or self._find_overwritten(lost_results):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
@@ -273,7 +286,7 @@ class CommandPart(RunObserver):
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
 
         last.note_pass()  # the other nodes see this in `is_passed_over`
-        self._note_passed(last)
+        self._adopt_and_report_pass(last)
         if lost_results:
             self._say(
                 f"zrun: warning: {lost_results[0]} no longer holds what that launch wrote; --fresh would run it again"
@@ -284,7 +297,7 @@ class CommandPart(RunObserver):
 
     def _continues_command_of(self, last: EarlierLaunch) -> bool:
         """Whether this command continues the one that made the earlier launch, as opposed to starting over."""
-        slurm = self._command.slurm
+        slurm = self._matcher.slurm
         previous_slurm = runs.read_slurm_job(last.folder)
         if slurm is not None and previous_slurm is not None and slurm.requeued_since(previous_slurm):
             return True
@@ -302,10 +315,10 @@ class CommandPart(RunObserver):
         options = self._context.options
         return "resume" in options and "step" not in options and last.is_of_succeeded_command()
 
-    def _find_obstacle(self, run: PastRun, last: EarlierLaunch) -> str:
+    def _find_reason_to_rerun(self, run: PastRun, last: EarlierLaunch) -> str:
         """Return why the finished launch must run again, or "" if its results can stand."""
         record = command_record.read(run.folder.root)
-        differences = self._command.compare(record) if record else None
+        differences = self._matcher.compare(record) if record else None
         resumes_after_success = self._resumes_after_success(last)
         # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
         if record is None or differences is None or (differences.has_moved and not resumes_after_success):
@@ -337,18 +350,18 @@ class CommandPart(RunObserver):
 
     def is_passed_over(self) -> bool:
         """On a further node, whether the first has noted a pass that this node has not followed yet."""
-        caller = self._command.invocation.caller
+        caller = self._matcher.invocation.caller
         for earlier in filter(None, map(self._read_earlier, self._family)):
             passes = earlier.count_passes()
             # The run counts how often it was passed over, and this node's record how many of those it has followed.
             # `is_below` tests that the earlier launch was made by the same command, its `caller`.
             if passes > earlier.record.passes_seen and earlier.is_below(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
-                self._note_passed(earlier)
+                self._adopt_and_report_pass(earlier)
                 return True
         return False
 
-    def _note_passed(self, earlier: EarlierLaunch) -> None:
+    def _adopt_and_report_pass(self, earlier: EarlierLaunch) -> None:
         self._adopt_record(earlier.path)
         self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its saves are there")
 
@@ -373,7 +386,7 @@ class CommandPart(RunObserver):
     def _make_record(self, folder: RunFolder) -> LaunchRecord:
         """Build the launch's record: its position, its command as digests, and the variables that the command set."""
         changes = launch_command.changed_variables(self._context, self._variables)
-        caller = self._command.invocation.caller.hidden(folder.job)
+        caller = self._matcher.invocation.caller.hidden(folder.job)
         # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 

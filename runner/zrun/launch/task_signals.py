@@ -26,8 +26,8 @@ class TaskSignals:
         """`node` is empty if the job has only one."""
         self._node = node
         self._rank_pid = 0
-        self._has_warned = False
-        self._is_unhandled = False
+        self._script_was_warned = False
+        self._has_reported_no_handler = False
 
     def update(self, status: JobStatus) -> None:
         """Remember the pid of this node's first rank, or 0 if it has none yet."""
@@ -40,14 +40,14 @@ class TaskSignals:
         # SigCgt, in /proc/PID/status, lists the signals for which a process has a handler.
         if script is None or not procfs.has_signal(script, "SigCgt", number):
             return None
-        self._has_warned = True
+        self._script_was_warned = True
         return stop_requests.passing_on(number)
 
     def describe_unhandled(self, number: int) -> str:
         """Return, once, what the user must know of a warning for which `request_for` has found no handler."""
-        if self._has_warned or self._is_unhandled:
+        if self._script_was_warned or self._has_reported_no_handler:
             return ""
-        self._is_unhandled = True
+        self._has_reported_no_handler = True
         name = signal.Signals(number).name
         return f"the script has no handler for {name} at this moment, so it will not requeue the job itself"
 
@@ -57,9 +57,9 @@ class TaskSignals:
         Such a script may wait for the SIGTERM that follows Slurm's warning. The agent will not send it, because the
         warning has made the job begin its stop already.
         """
-        if self._has_warned and (script := self._find_script()) is not None:
+        if self._script_was_warned and (script := self._find_script()) is not None:
             # Send it only once. zrun may get it twice: from Slurm, and from the command that has made this launch.
-            self._has_warned = False
+            self._script_was_warned = False
             with suppress(OSError):
                 os.kill(script, signal.SIGTERM)
 

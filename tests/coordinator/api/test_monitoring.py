@@ -70,7 +70,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             1, 1, FaultClass.CRASH, 3.0, "rank 1 killed", closed_at=5.0, detected_s=0.25, recovered_s=1.5, steps_lost=3
         )
     )
-    job.watch.stragglers.now = [Straggler((3,), "n1", 1.6, 0.2, 50)]
+    job.watch.stragglers.current = [Straggler((3,), "n1", 1.6, 0.2, 50)]
     job.state.findings["data"] = FindingRecord(1, 4.0, Finding("slow", "waits-for-data", "ranks wait for data"))
     account = Account(SEES_READS, 500, 100.0, (88, 0, 0, 2, 0, 0, 0))
     with patch.object(type(job.watch), "mean_account", return_value=account):

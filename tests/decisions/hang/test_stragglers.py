@@ -60,7 +60,7 @@ def test_throttled_gpus_are_named_only_on_the_stragglers_node() -> None:
         judge = StragglerDetector()
         for step in range(10, 70, 10):
             judge.look(rows(step, [0.5, 0.05]), {0: "a", 1: "b"}, gpus.__getitem__)
-        assert judge.now[0].text.endswith(ending)
+        assert judge.current[0].text.endswith(ending)
 
 
 def test_of_two_ranks_the_one_that_waits_less_is_slow() -> None:
@@ -95,7 +95,7 @@ def test_one_that_is_fast_again_is_no_longer_among_them() -> None:
     judge = StragglerDetector()
     for number in range(1, 25):
         judge.look(rows(number * 10, [0.4, 0.1] if number < 8 else [0.2, 0.2]), {0: "a", 1: "a"})
-    assert judge.now == []
+    assert judge.current == []
 
 
 @given(st.lists(st.lists(st.floats(0.15, 0.35), min_size=4, max_size=4), max_size=20))
@@ -113,7 +113,7 @@ def pipeline(waits: Sequence[float], stages: Sequence[int], nodes: str) -> Strag
 
 def test_a_pipeline_stage_with_more_work_blames_no_rank_and_has_no_node_replaced() -> None:
     judge = pipeline([0.6, 0.6, 0.6, 0.6, 0.2, 0.2], [0, 0, 1, 1, 2, 2], "aabbcc")
-    assert [slow.text for slow in judge.now] == [
+    assert [slow.text for slow in judge.current] == [
         (
             "pipeline stage 2 (ranks 4-5) is 2 x as slow as the other stages over 50 steps; "
             "they wait for it 40% of the time; it may have more work than they do"
@@ -124,17 +124,17 @@ def test_a_pipeline_stage_with_more_work_blames_no_rank_and_has_no_node_replaced
 
 def test_a_rank_is_compared_with_its_own_stage_even_if_another_stage_takes_as_long() -> None:
     judge = pipeline([0.6, 0.2, 0.2, 0.2], [0, 0, 1, 1], "abcd")
-    assert [slow.who for slow in judge.now] == ["rank 1", "pipeline stage 1"]
+    assert [slow.who for slow in judge.current] == ["rank 1", "pipeline stage 1"]
     assert judge.persistent(0.0, 0.0).keys() == {"b"}
 
 
 def test_a_slow_rank_does_not_make_its_stage_slow() -> None:
-    assert [slow.who for slow in pipeline([0.7, 0.1, 0.7, 0.7], [0, 0, 1, 1], "aaaa").now] == ["rank 1"]
+    assert [slow.who for slow in pipeline([0.7, 0.1, 0.7, 0.7], [0, 0, 1, 1], "aaaa").current] == ["rank 1"]
 
 
 def test_a_stage_of_one_rank_is_reported_as_a_stage() -> None:
-    assert [slow.who for slow in pipeline([0.6, 0.1, 0.6], [0, 1, 2], "aaa").now] == ["pipeline stage 1"]
+    assert [slow.who for slow in pipeline([0.6, 0.1, 0.6], [0, 1, 2], "aaa").current] == ["pipeline stage 1"]
 
 
 def test_a_slow_node_with_ranks_of_several_stages_is_named_once() -> None:
-    assert [slow.who for slow in pipeline([0.6, 0.6, 0.1, 0.1], [0, 1, 0, 1], "aabb").now] == ["node b"]
+    assert [slow.who for slow in pipeline([0.6, 0.6, 0.1, 0.1], [0, 1, 0, 1], "aabb").current] == ["node b"]

@@ -118,8 +118,10 @@ def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> Set
 
     changed = {name: value for name, value in after.items() if before.get(name) != value}
     python = None
-    # If the job names its interpreter, any change in where PATH finds that name counts.
-    if changed.get(_PYTHON) and (spec.python or any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)):
+    # Another `python` on PATH may be a mere side effect, as of adding /usr/bin. It is adopted only if an environment
+    # was activated, or if it is the program that the job's `python` field names.
+    has_switched_environment = any(before.get(name) != after.get(name) for name in _SWITCHES_PYTHON)
+    if changed.get(_PYTHON) and (spec.python or has_switched_environment):
         python = str(Path(after.get("PWD", spec.workdir), changed[_PYTHON]))
 
     exported = {name: value for name, value in changed.items() if name not in _SHELLS_OWN}

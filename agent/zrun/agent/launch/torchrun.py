@@ -364,15 +364,27 @@ def _inherit(
         variables, dropped = env.without_launchers(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     if spec.joins_tasks:
-        return env.without_own(submitted) | json.loads(env.get(env.INHERITED) or "{}"), []
+        return env.without_own(submitted) | _set_by_script(), []
 
+    # After a torchrun-style command, the ranks must see what the user's own launcher would have given them. The
+    # torchrun that zrun starts would read or overwrite some of that. So those variables bypass it, as JSON in
+    # env.VARIABLES, and each rank applies them as it boots. A value of None unsets the variable.
     variables = {name: value for name, value in env.without_own(submitted).items() if name not in env.TORCHRUN}
+    # torchrun reads PET_NNODES and the like as options, but these were meant for the user's torchrun.
     at_boot: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     at_boot |= _torchrun_variables(spec.torchrun, plan, job)
+
+    # "1" is torchrun's default. `no_defaults` names those that the user's launcher lacks, such as OMP_NUM_THREADS.
     defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
     at_boot |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
-    at_boot |= json.loads(env.get(env.INHERITED) or "{}")  # what a script had set before zrun restarted it as a job
+    at_boot.update(_set_by_script())
     return variables | {env.VARIABLES: json.dumps(at_boot)}, []
+
+
+def _set_by_script() -> dict[str, str]:
+    """If zrun has taken over a running script and starts it again as a job, return the variables that it had set."""
+    variables: dict[str, str] = json.loads(env.get(env.INHERITED) or "{}")
+    return variables
 
 
 def _torchrun_variables(options: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:

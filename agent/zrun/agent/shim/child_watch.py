@@ -125,12 +125,7 @@ class ChildWatch:
         """Signal each rank's process group, as torchrun does, so that a program behind a shell script gets it too."""
         for watched in self._watched.values():
             if watched.name != MEMBER and watched.rank in ranks:
-                pid = watched.proc.pid
-                is_warning = number in WARNINGS and env.TASK.encode() in procfs.environ(pid)
-                spares_children = (number == signal.SIGTERM or is_warning) and _runs_worker(pid)
-                children = [] if spares_children else procfs.descendants(pid)
-                group = [stat.proc for stat in map(procfs.read_stat, children) if stat and _group_of(stat.pid) == pid]
-                for proc in (watched.proc, *group):
+                for proc in (watched.proc, *_descendants_to_signal(watched.proc.pid, number)):
                     syscalls.send(proc.pid, number, proc.started)
 
     def give_up(self, procs: Collection[Proc]) -> None:
@@ -184,9 +179,8 @@ class ChildWatch:
         missing = sorted(set(range(expecting.first, expecting.first + expecting.count)) - expecting.known)
         # A zombie has no environment. Start order tells the ranks only if all the missing ones are zombies.
         if exited_children and len(exited_children) == len(missing):
-            for stat, rank in zip(
-                sorted(exited_children, key=lambda child: (child.started, child.pid)), missing, strict=True
-            ):
+            exited_children.sort(key=lambda child: (child.started, child.pid))
+            for stat, rank in zip(exited_children, missing, strict=True):
                 self._found_rank(stat.proc, rank)
         if len(expecting.known) == expecting.count or procfs.read_stat(expecting.parent) is None:
             self._expecting = None
@@ -242,7 +236,19 @@ def kill(procs: Collection[Proc]) -> None:
         syscalls.send(proc.pid, signal.SIGKILL, proc.started)
 
 
-def _runs_worker(pid: int) -> bool:
+def _descendants_to_signal(rank_pid: int, number: int) -> list[Proc]:
+    """Return the processes that get a signal along with a rank: normally its descendants in its Unix process group."""
+    # A script may save on SIGTERM, or on Slurm's warning of the time limit if it is an srun task. These signals go only
+    # to the script, because they would kill its loader's workers during that save.
+    is_slurm_warning = number in WARNINGS and env.TASK.encode() in procfs.environ(rank_pid)
+    if (number == signal.SIGTERM or is_slurm_warning) and _is_python_rank(rank_pid):
+        return []
+
+    stats = map(procfs.read_stat, procfs.descendants(rank_pid))
+    return [stat.proc for stat in stats if stat and _group_of(stat.pid) == rank_pid]
+
+
+def _is_python_rank(pid: int) -> bool:
     """Return whether the process is a Python rank under zrun.worker, and not a shell script or another program."""
     try:
         return b"\0zrun.worker" in (procfs.PROC / str(pid) / "cmdline").read_bytes()

@@ -51,7 +51,7 @@ class LoadedState:
     ) -> None:
         self.refuse = refuse
         self._state = loop.state
-        self._own = loop.nest.own
+        self._script_code = loop.nest.own
         """Tells the script's code from that of libraries."""
         self._components = components
         self._passes = followed
@@ -92,8 +92,10 @@ class LoadedState:
         Iterators get their saved positions only with `moves_iterators`, which is set once the loops have arrived.
         """
         # The graph refers to modules, optimizers and their tensors by name, because those are saved separately.
-        held = self._components.held()
-        restorer = GraphRestorer(self, Viewer(self._own, names_by_id(held)), held, final=moves_iterators)
+        named_components = self._components.held()
+        restorer = GraphRestorer(
+            self, Viewer(self._script_code, names_by_id(named_components)), named_components, final=moves_iterators
+        )
         restorer.restore(scopes)
         return restorer
 
@@ -111,8 +113,8 @@ class LoadedState:
 
     def compare(self, scopes: list[Scope]) -> None:
         """Raise RefusalError if the variables, torch's global settings or the environment differ from the saved."""
-        held = names_by_id(self._components.held())
-        comparison = GraphComparison(self.graph, self._own, held, was_edited=self.was_edited)
+        named_components = names_by_id(self._components.held())
+        comparison = GraphComparison(self.graph, self._script_code, named_components, was_edited=self.was_edited)
         if differences := comparison.compare(scopes):
             path, problem = differences[0]
             others = f", and {len(differences) - 1} more differ" if differences[1:] else ""

@@ -104,8 +104,9 @@ def replace_functions(source: SourceFile, levels: Mapping[int, int]) -> None:
         if type(function) is not FunctionType or function.__code__.co_filename != source.file:
             continue
         code = function.__code__
-        scope = source.scope_of(code)
-        if not isinstance(scope, syntax.FUNCTIONS):
+        definition = source.scope_of(code)
+        if not isinstance(definition, syntax.FUNCTIONS):
             continue
-        if any(scope.lineno < line <= syntax.last_line(scope) for line in levels):
+        has_edited_loop = any(definition.lineno < line <= syntax.last_line(definition) for line in levels)
+        if has_edited_loop:
             function.__code__ = edited[code.co_name, code.co_firstlineno]

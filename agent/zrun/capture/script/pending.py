@@ -39,7 +39,9 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
         # Only code inside the outermost loop matters: the loop itself in its frame, and the whole function further in.
         scope = outermost.loop if depth == outermost.depth else source.scope_of(stack[depth].f_code)
         assert scope is not None
-        if depth < len(nest.calls) and (held := _held_value(stack[depth], source, scope, statement)):
+
+        is_in_call = depth < len(nest.calls)
+        if is_in_call and (held := _held_value(stack[depth], source, scope, statement)):
             place = syntax.describe_line(source.file, statement.lineno)
             raise RefusalError(f"{place} holds {held} while it trains; assign that to a variable first")
 
@@ -58,7 +60,9 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
     # In `total + train_epoch()`, Python holds the value of `total`. A resume may read another one if an earlier line of
     # the scope assigns that variable, or if a function declares it global or nonlocal (`source.shared`).
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
-    assigned = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
+    changeable_names = (
+        syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
+    )
 
     for node in _operands(root):
         # Only an operand that ends before the current call begins has been computed already.
@@ -67,7 +71,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
         if isinstance(node, ast.Call):
             return "the result of another call"
         # An attribute or an item, such as `stats.loss`, may always have changed.
-        if not isinstance(node, ast.Name) or node.id in assigned:
+        if not isinstance(node, ast.Name) or node.id in changeable_names:
             return ast.unparse(node)
     return None
 

@@ -78,11 +78,11 @@ class TrainCall:
         """Set if zrun saves its own state of this training."""
         self._requested = os.fspath(requested) if isinstance(requested, os.PathLike) else requested
         self._create_loop = engine
-        self._resume: Any = None
+        self._trainer_checkpoint: Any = None
         """The `resume_from_checkpoint` that Trainer has got, unless zrun restores its own state."""
-        self._real_epochs: int | None = None
+        self._epochs_to_put_back: int | None = None
         """The number of epochs to put back into Trainer's state, if the resume leaves a wrong one there."""
-        self._restores_state = False
+        self._restores_zrun_state = False
 
         # Some scripts refuse to start while their output folder exists, so zrun renames it for the set-up. Creating
         # FrameworkCheckpoints moves it back, which must wait until every rank has finished its set-up.
@@ -138,12 +138,12 @@ class TrainCall:
         elif source.is_of_job:  # an earlier attempt of this job has written the checkpoint
             restore_callback_states(trainer)
         if position_folder is not None:
-            self._restores_state = True
+            self._restores_zrun_state = True
             return position_folder
 
         if isinstance(resume, str):
             self._prepare_checkpoint(resume, stack, may_be_of_job=source.is_of_job or callback is not None)
-        self._resume = resume
+        self._trainer_checkpoint = resume
         return resume
 
     def _find_source(self, stack: ExitStack, *, has_callback: bool) -> ResumeSource:
@@ -194,9 +194,9 @@ class TrainCall:
         """
         trainer = self.trainer
         has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
-        if not isinstance(self._resume, str) or not has_injected_adapter or current_rank().attempt < 2:
+        if not isinstance(self._trainer_checkpoint, str) or not has_injected_adapter or current_rank().attempt < 2:
             return None
-        folder = Path(self._resume)
+        folder = Path(self._trainer_checkpoint)
         return folder if checkpoints.has_only_adapter(folder) else None
 
     def load_adapter(self, folder: Path) -> Any:
@@ -226,21 +226,21 @@ class TrainCall:
             # remaining steps may need another number of epochs.
             is_finished = self.loop.plan(plan, loader)
             plan = self.loop.resize.adapt(plan)
-        if self._resume and rank.attempt > 1:
+        if self._trainer_checkpoint and rank.attempt > 1:
             with guard:
-                is_finished = _is_finished(self.trainer, self._resume, plan.max_steps)
+                is_finished = _is_finished(self.trainer, self._trainer_checkpoint, plan.max_steps)
 
         # Trainer's state will get the 0 below, or be loaded from zrun's temporary folder, which has little more than
         # the step. The script must see the real number, so `model_loaded` puts it back.
-        if is_finished or self._restores_state:
-            self._real_epochs = plan.epochs
+        if is_finished or self._restores_zrun_state:
+            self._epochs_to_put_back = plan.epochs
         # The first of Trainer's values is the number of epochs.
         return (0 if is_finished else plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
         """Have the verifier compare the loaded weights with the saved ones, and reload them if they differ."""
-        if self._real_epochs is not None:
-            self.trainer.state.num_train_epochs = self._real_epochs
+        if self._epochs_to_put_back is not None:
+            self.trainer.state.num_train_epochs = self._epochs_to_put_back
         verifier_of(current_rank()).use_model(self.trainer.model_wrapped)
 
     def track_models(self) -> None:

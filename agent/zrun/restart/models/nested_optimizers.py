@@ -32,16 +32,16 @@ def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
         for attribute, value in vars(local_optimizer(optimizer)).items():
             # The candidates are the attribute's value, or its elements if it is a container. torch's `state` is not
             # searched, because it only has the data of each parameter.
-            members = {attribute: value}
+            candidates = {attribute: value}
             if isinstance(value, (list, tuple, dict)) and attribute != "state":
                 elements = value.values() if isinstance(value, dict) else value
-                members = {
+                candidates = {
                     f"{attribute}.{index}": element
                     for index, element in enumerate(elements)
                     if isinstance(element, Optimizer)
                 }
-            for label, member in members.items():
-                if isinstance(member, Optimizer) and id(member) not in seen:
-                    seen.add(id(member))
-                    named_optimizers.append((f"{name}/inner:{label}", member))
+            for label, candidate in candidates.items():
+                if isinstance(candidate, Optimizer) and id(candidate) not in seen:
+                    seen.add(id(candidate))
+                    named_optimizers.append((f"{name}/inner:{label}", candidate))
     return dict(named_optimizers)

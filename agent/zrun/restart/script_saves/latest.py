@@ -25,7 +25,7 @@ from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.script_saves.save_names import names_of
 
 PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
-_NEWEST: Final = 8
+_CHECKED_SAVES: Final = 8
 """How many of the newest saves are examined on disk."""
 _CHECKED_FILES: Final = 8
 """How many files of a finished save are checked. Every rank may be looking, and a save may have thousands of shards."""
@@ -70,11 +70,11 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     if fullest_contents is not None:
         usable = [save for save in usable if _contents(save) in (None, fullest_contents)]
     # A copy of the best model is used only if there is nothing else.
-    usable = [save for save in usable if not _is_occasional(save)] or usable
+    usable = [save for save in usable if not _is_named_as_best(save)] or usable
 
     # Where zrun has not seen the contents, size tells an export. Take the newest save that is not much smaller than the
     # largest.
-    complete = [save for save in usable[:_NEWEST] if is_complete(save, saves)]
+    complete = [save for save in usable[:_CHECKED_SAVES] if is_complete(save, saves)]
     sizes = [_size(save) for save in complete]
     for save, size in zip(complete, sizes, strict=True):
         if size >= _FULL_SHARE * max(sizes):
@@ -115,7 +115,7 @@ def _fullness(contents: Holds) -> tuple[Holds, Holds]:
     return contents & Holds.WEIGHTS, contents
 
 
-def _is_occasional(save: Save) -> bool:
+def _is_named_as_best(save: Save) -> bool:
     return bool(OCCASIONAL.search(save.state_files[0].name))
 
 
@@ -129,7 +129,11 @@ def _size(save: Save) -> float:
     """Estimate the bytes of a save."""
     files = save.state_files
     sizes = [path.stat().st_size for path in files[:_CHECKED_FILES]]
-    return sum(set(sizes)) if len(files) <= 3 else sum(sizes) * len(files) / len(sizes)
+    if len(files) <= 3:
+        # Among so few files, equal sizes suggest copies, such as `last.pt` and `epoch-3.pt`. They count once.
+        return sum(set(sizes))
+    # More files are taken for shards. Extrapolate from those that were measured.
+    return sum(sizes) * len(files) / len(sizes)
 
 
 def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
@@ -158,4 +162,4 @@ def holds_less(save: Save, other: Save) -> bool:
     other_contents = _contents(other)
     if contents is not None and other_contents is not None and contents != other_contents:
         return _fullness(contents) < _fullness(other_contents)
-    return _is_occasional(save) and not _is_occasional(other)
+    return _is_named_as_best(save) and not _is_named_as_best(other)

@@ -27,26 +27,26 @@ def install(patches: Patches, rank: RankContext) -> None:
     run_ids = RunIds("wandb", rank.rank)
 
     def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        key = previous = run = None
+        key = previous_id = run = None
         with guard:
             arguments = inspect.signature(original).bind(*args, **kwargs).arguments
             # A run that a child process of the rank starts is neither recorded nor continued.
             key = None if rank.child else _key(arguments)
-            previous = run_ids.previous(key) if key else None
+            previous_id = run_ids.previous(key) if key else None
 
-        if previous:
+        if previous_id:
             try:
-                run = original(**{**arguments, "id": previous, "resume": "allow"})
+                run = original(**{**arguments, "id": previous_id, "resume": "allow"})
             except patches.module.Error as error:  # wandb.Error, as when the run was deleted
-                rank.warn(f"W&B run {previous} cannot be continued, so a new one is started: {error}")
+                rank.warn(f"W&B run {previous_id} cannot be continued, so a new one is started: {error}")
             else:
-                patches.around("Config._sanitize", _sanitize)
+                patches.around("Config._sanitize", _allow_config_changes)
         if run is None:
             run = original(*args, **kwargs)
 
         with guard:
             if key and not run.disabled:
-                run_ids.record(key, run.id, previous)
+                run_ids.record(key, run.id, previous_id)
         return run
 
     patches.around("init", init)
@@ -68,7 +68,9 @@ def _key(arguments: Mapping[str, Any]) -> str | None:
     return run_key(*map(option, ("entity", "project", "group", "run_group", "job_type", "name", "run_name")))
 
 
-def _sanitize(original: Callable[..., Any], config: Any, key: str, val: Any, allow_val_change: Any = None) -> Any:
+def _allow_config_changes(
+    original: Callable[..., Any], config: Any, key: str, val: Any, allow_val_change: Any = None
+) -> Any:
     """Wrap W&B's check of a config value, so that `allow_val_change` defaults to True.
 
     A continued run has its old config. `config.update(args)` would otherwise reject a new value, such as a resume path.

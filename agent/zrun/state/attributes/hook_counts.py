@@ -32,7 +32,7 @@ def count_hooks(finder: Attributes) -> dict[str, int]:
     The frameworks' own hooks are left out, because some are installed on demand.
     """
     counts: Counter[str] = Counter()
-    for kind, hooks in _tables(finder):
+    for kind, hooks in _hook_dicts(finder):
         if not hooks:
             continue
         for hook in hooks.values():
@@ -55,7 +55,7 @@ def differences(saved: Mapping[str, int], *moments: Mapping[str, int]) -> list[s
     return descriptions
 
 
-def _tables(finder: Attributes) -> Iterator[tuple[str, Any]]:
+def _hook_dicts(finder: Attributes) -> Iterator[tuple[str, Any]]:
     """Yield each dict in which torch keeps hooks, with their kind."""
     for attributes in map(vars, finder.modules):
         for name, kind in _OF_MODULES.items():

@@ -27,7 +27,7 @@ INITIAL_SHAPES_KEY: Final = "began"
 _REQUIRES_GRAD_KEY: Final = "freed/parameters"
 """Key in the values: `requires_grad` of each parameter for which it has changed."""
 
-_Shape = tuple[torch.dtype, tuple[int, ...]]
+_Form = tuple[torch.dtype, tuple[int, ...]]
 
 
 class InitialLayout:
@@ -44,14 +44,14 @@ class InitialLayout:
 
     def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
         self._initial_buffers = {
-            key: _shape(tensor)
+            key: _form_of(tensor)
             for component, model in models.items()
             for name, buffer in model.buffers.items()
             for key, tensor in inner_tensors(f"{component}/{name}", buffer).items()
         }
         """The initial dtype and shape of each buffer. A tensor subclass counts as the plain tensors inside it."""
 
-        self._initial_parameters = _parameter_shapes(models)
+        self._initial_parameters = _parameter_forms(models)
         self._lazy = {
             f"{component}/{name}"
             for component, model in models.items()
@@ -74,17 +74,17 @@ class InitialLayout:
         """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
 
     def rename(self, rename: Callable[[str], str]) -> None:
-        self._initial_buffers = {rename(name): shape for name, shape in self._initial_buffers.items()}
+        self._initial_buffers = {rename(name): form for name, form in self._initial_buffers.items()}
         self._requires_grad = {rename(name): flag for name, flag in self._requires_grad.items()}
         self._toggled = set(map(rename, self._toggled))
-        self._initial_parameters = {rename(name): shape for name, shape in self._initial_parameters.items()}
+        self._initial_parameters = {rename(name): form for name, form in self._initial_parameters.items()}
         self._lazy = set(map(rename, self._lazy))
         self._cast_by_load = set(map(rename, self._cast_by_load))
 
     def shapes(self) -> dict[str, list[Any]]:
         """Return the initial [dtype, *shape] of every buffer, and of the parameters that a load has cast."""
         cast = {name: initial for name, initial in self._initial_parameters.items() if name in self._cast_by_load}
-        return {name: _encode_shape(name, initial) for name, initial in (self._initial_buffers | cast).items()}
+        return {name: _encode_form(name, initial) for name, initial in (self._initial_buffers | cast).items()}
 
     def changed(self, component: str, model: ModuleIndex) -> dict[str, Any]:
         """Return the checkpoint values for resized or cast buffers, and for cast parameters."""
@@ -92,32 +92,35 @@ class InitialLayout:
         for name, buffer in model.buffers.items():
             initial = self._initial_buffers.get(f"{component}/{name}")
             # A wrapper is a tensor subclass that holds other tensors, such as a quantized weight.
-            if not (is_lazy(buffer) or is_wrapper(buffer)) and initial != _shape(buffer):
-                initial_shapes[name] = _encode_shape(name, initial) if initial is not None else None
+            if not (is_lazy(buffer) or is_wrapper(buffer)) and initial != _form_of(buffer):
+                initial_shapes[name] = _encode_form(name, initial) if initial is not None else None
 
         for name, parameter in model.parameters.items():
             initial = self._initial_parameters.get(f"{component}/{name}")
-            was_cast = initial is not None and initial[0] != parameter.dtype and initial[1] == parameter.shape
-            if initial is not None and was_cast and model.can_cast(parameter):
-                initial_shapes[name] = _encode_shape(name, initial)
+            if initial is None:
+                continue
+            initial_dtype, initial_shape = initial
+            was_only_cast = initial_dtype != parameter.dtype and initial_shape == parameter.shape
+            if was_only_cast and model.can_cast(parameter):
+                initial_shapes[name] = _encode_form(name, initial)
         return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
     def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
         """Describe the parameters that training has added, removed or changed in a way that `adopt` cannot repeat."""
-        now = _parameter_shapes(models)
-        recorded = {
+        now = _parameter_forms(models)
+        repeatable = {
             f"{component}/{name}"
             for component, model in models.items()
             for name in self.changed(component, model).get(INITIAL_SHAPES_KEY, ())
         }
 
         descriptions = [f"{name} was removed" for name in self._initial_parameters if name not in now]
-        for name, shape in now.items():
+        for name, form in now.items():
             initial = self._initial_parameters.get(name)
             if initial is None and name not in self._lazy:
                 descriptions.append(f"{name} was added")
-            elif initial is not None and initial != shape and name not in recorded:
-                descriptions.append(f"{name} has changed from {_describe(initial)} to {_describe(shape)}")
+            elif initial is not None and initial != form and name not in repeatable:
+                descriptions.append(f"{name} has changed from {_describe(initial)} to {_describe(form)}")
         return descriptions
 
     def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
@@ -151,8 +154,11 @@ class InitialLayout:
     def _resize_buffers(
         self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]
     ) -> None:
-        # Keep the creation order: model.buffers() must yield the same sequence on all ranks.
-        for name in dict.fromkeys([*source.values[component].get(INITIAL_SHAPES_KEY, ()), *model.buffers]):
+        """Create, resize or remove buffers, so that the model has those of the checkpoint."""
+        # The saved names include the buffers that training has created, which the model lacks so far. They are created
+        # in the saved order, because model.buffers() must yield the same sequence on all ranks.
+        changed_names = source.values[component].get(INITIAL_SHAPES_KEY, ())
+        for name in dict.fromkeys([*changed_names, *model.buffers]):
             full_name = f"{component}/{name}"
             buffer = model.buffers.get(name)
             if name in model.parameters:
@@ -167,7 +173,7 @@ class InitialLayout:
 
             shape = source.shape(full_name)
             dtype = source.dtype(full_name)
-            if buffer is not None and (is_sharded(buffer) or _shape(buffer) == (dtype, shape)):
+            if buffer is not None and (is_sharded(buffer) or _form_of(buffer) == (dtype, shape)):
                 continue
 
             # A buffer goes to the model's device, unless it was kept apart, like a CPU buffer of a GPU model.
@@ -216,8 +222,8 @@ def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> None:
         tensor.grad.data = tensor.grad.data.to(dtype)
 
 
-def _parameter_shapes(models: Mapping[str, ModuleIndex]) -> dict[str, _Shape]:
-    shapes: dict[str, _Shape] = {}
+def _parameter_forms(models: Mapping[str, ModuleIndex]) -> dict[str, _Form]:
+    shapes: dict[str, _Form] = {}
     for component, model in models.items():
         for name, parameter in model.parameters.items():
             for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
@@ -226,13 +232,16 @@ def _parameter_shapes(models: Mapping[str, ModuleIndex]) -> dict[str, _Shape]:
     return shapes
 
 
-def _describe(shape: _Shape) -> str:
-    return f"{str(shape[0]).removeprefix('torch.')}{list(shape[1])}"
+def _describe(form: _Form) -> str:
+    dtype, shape = form
+    return f"{str(dtype).removeprefix('torch.')}{list(shape)}"
 
 
-def _shape(buffer: torch.Tensor) -> _Shape:
+def _form_of(buffer: torch.Tensor) -> _Form:
     return buffer.dtype, tuple(buffer.shape)
 
 
-def _encode_shape(name: str, initial: _Shape) -> list[Any]:
-    return [dtype_name(initial[0], name), *initial[1]]
+def _encode_form(name: str, form: _Form) -> list[Any]:
+    """Return [dtype, *shape] for JSON. The tensor's `name` is only for the error about an unsupported dtype."""
+    dtype, shape = form
+    return [dtype_name(dtype, name), *shape]

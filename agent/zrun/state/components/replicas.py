@@ -71,9 +71,9 @@ class Replicas:
             equal[i]    {0, 1} on ranks 0 and 1, and {2} on rank 2
             groups[i]   [{0, 1}, {2}] on rank 0, its lowest holder, and [] on the others
         """
-        self._groups: dict[str, _ReplicaGroup] = {}
+        self._own_groups: dict[str, _ReplicaGroup] = {}
         """The replica groups that this rank is in. Each key is a text that lists the group's ranks."""
-        self._count = 0
+        self._compare_calls = 0
         """The number of calls of `compare`."""
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
@@ -87,7 +87,7 @@ class Replicas:
             for shard in shards
         ]
         sums: dict[int, str] = {}  # the checksums computed so far, by shard index
-        self._count += 1
+        self._compare_calls += 1
 
         # After an error, `digests` is None. That forces the full comparison, which raises the error on every rank.
         digests, failure = _result_or_error(partial(self._group_digests, shards, weights, layout, sums, problem))
@@ -117,14 +117,14 @@ class Replicas:
             return None
 
         # The watch for divergence needs separate checksums of some weights. Add them to `sums` for its next `check`.
-        shared = [index for group in self._groups.values() for index in group.indices]
-        undecided = [index for index in shared if self._weight_watch.is_undecided(shards[index], weights)]
-        _add_checksums(sums, shards, undecided)
+        shared = [index for group in self._own_groups.values() for index in group.indices]
+        watched = [index for index in shared if self._weight_watch.needs_own_checksum(shards[index], weights)]
+        _add_checksums(sums, shards, watched)
 
         # For the digests, checksums over packs of several tensors are enough.
         return {
             ranks: sha([group.keys_digest, pack_checksums([shards[index].local for index in group.indices])])[:32]
-            for ranks, group in self._groups.items()
+            for ranks, group in self._own_groups.items()
         }
 
     def _compare_fully(self, shards: Sequence[Shard], sums: dict[int, str], earlier_failure: str | None) -> None:
@@ -139,14 +139,14 @@ class Replicas:
             return [sums]
 
         (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
-        self._groups = _replica_groups(shards, self._comparison.equal)
+        self._own_groups = _replica_groups(shards, self._comparison.equal)
 
     def _may_have_converged(self) -> bool:
         """Whether it is time to check if shards that differed between ranks have become equal.
 
         That is done in calls 1, 2, 4, 8 and so on. In between, they are stored for each rank, which is always safe.
         """
-        return self._count.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
+        return self._compare_calls.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
 
     def _raise_everywhere(self, problem: str | None) -> None:
         if failed := self.consensus.problems(problem):
@@ -162,12 +162,14 @@ class _WeightWatch:
         self._on_divergence = on_divergence
         self._first_sums: dict[str, str] = {}
         """The checksum that each weight had when it was first found equal on all its holders."""
-        self._lockstep: set[str] = set()
+        self._synced_by_script: set[str] = set()
         """Weights that were seen to change and stay equal: the script synchronizes them itself."""
 
-    def is_undecided(self, shard: Shard, weights: Collection[str]) -> bool:
+    def needs_own_checksum(self, shard: Shard, weights: Collection[str]) -> bool:
         """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
-        return shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._lockstep
+        return (
+            shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._synced_by_script
+        )
 
     def check(
         self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str], comparison: Comparison
@@ -183,8 +185,8 @@ class _WeightWatch:
             if len(groups) == 1:  # equal on all ranks that hold it
                 first_checksum = self._first_sums.setdefault(shard.name, checksum)
                 if checksum != first_checksum:
-                    self._lockstep.add(shard.name)
-            elif shard.copies is Replication.EQUAL or shard.name in self._lockstep:
+                    self._synced_by_script.add(shard.name)
+            elif shard.copies is Replication.EQUAL or shard.name in self._synced_by_script:
                 diverged.append(Divergence(shard.name, sorted(groups, key=len, reverse=True)))
         if diverged:
             self._on_divergence(diverged)

@@ -21,7 +21,7 @@ from zrun.state.disk.frozen_comparison import FileComparison
 from zrun.state.disk.frozen_writer import FrozenWriter
 from zrun.state.tensors.frozen_sources import FrozenShard, StoredShards
 
-_ROOM_IN_STORES: Final = 3
+_FREE_SPACE_FACTOR: Final = 3
 """The disk must have this many times the needed bytes free, so that the script's own saves still fit."""
 _LiveShards = list[tuple[FrozenShard, torch.Tensor]]
 """The description of each shard, and the script's tensor."""
@@ -53,7 +53,8 @@ class FrozenStorage:
         """Return whether `needed` bytes may be stored, and fail the writer if not."""
         if self.writer is None or self._store is None:
             return False
-        if 0 <= get_storage(self._store).free_bytes(self._store) < _ROOM_IN_STORES * needed:
+        free_bytes = get_storage(self._store).free_bytes(self._store)  # -1 if unknown
+        if 0 <= free_bytes < _FREE_SPACE_FACTOR * needed:
             self.writer.failed = "the disk has too little room"
         return not self.writer.failed
 
@@ -77,9 +78,11 @@ class FrozenStorage:
             return
         try:
             live = self._pair_with_tensors(keys)
-            # A shard that is no longer among the frozen ones counts as changed too.
-            self._changed |= {self._comparison.shards[key] for key in keys} - {shard for shard, _ in live}
-            self._changed.update(writer.write_batch(live))
+            unfrozen = {self._comparison.shards[key] for key in keys} - {shard for shard, _ in live}
+            self._changed |= unfrozen
+            # The writer takes as many as fit in a batch, and returns those that no longer match their checksums.
+            modified = writer.write_batch(live)
+            self._changed.update(modified)
         except (CheckpointError, MemoryError, RuntimeError) as error:
             writer.failed = f"{type(error).__name__}: {error}"
 

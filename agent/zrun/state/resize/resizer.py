@@ -52,11 +52,11 @@ class Resizer:
         self._schedules: list[Schedule] = []
         self._leads: list[Any] = []
         """For each schedule, the fields of its Lead as a list, or None."""
-        self._fields: dict[str, Any] = {}
+        self._record_fields: dict[str, Any] = {}
         """The "batching", "limit" and "shift" for `record`. It is empty before `plan`."""
         self._rotation: Patches | None = None
         """The hooks that apply the offset to the loader, until the resumed epoch ends."""
-        self._varies = False
+        self._script_varies_batch = False
         """The script changes its batch size or accumulation while it trains, so only other ranks are a resize."""
 
     @property
@@ -72,7 +72,7 @@ class Resizer:
             fields = {name: record[name] for name in ("limit", "epoch", "batches", "offset", "shift")}
             self.saved = SamplePosition(Batching(**record["batching"]), step=step, **fields)
             self._leads = record["leads"]
-            self._varies = record["varies"]
+            self._script_varies_batch = record["varies"]
 
     def note_schedulers(self, schedulers: Iterable[Any]) -> None:
         with self._guard:
@@ -85,10 +85,10 @@ class Resizer:
         else:
             # A script that ramps up its batch size restarts with another size than it had at the save. That is no
             # resize, so treat the save as if it had the present size.
-            if self._varies and batching.ranks == self.saved.batching.ranks:
+            if self._script_varies_batch and batching.ranks == self.saved.batching.ranks:
                 self.saved = replace(self.saved, batching=batching)
             self.position = arithmetic.carry_over(self.saved, batching, limit)
-        self._fields = {"batching": asdict(batching), "limit": limit, "shift": self.position.shift}
+        self._record_fields = {"batching": asdict(batching), "limit": limit, "shift": self.position.shift}
         return self.position
 
     def begin(self, loaders: Sequence[Any], planned_steps: int | None) -> None:
@@ -124,14 +124,20 @@ class Resizer:
         if counts_epochs or not saved.planned_step:
             return
 
-        counts_per_step = schedule.count / saved.planned_step  # below 1 if the script accumulates by itself
-        target = round(counts_per_step * self.position.planned_step)
-        # The last step is known from `max_steps`, or if the steps so far match the position in the data. They do not
-        # if the script leaves its epochs early, or has several optimizers.
-        end = None
-        if planned_steps is not None and (saved.limit is not None or saved.step_in_data == saved.planned_step):
-            end = round(counts_per_step * planned_steps)
-        if not self._guard.wrap(schedule.move)(target, end):
+        # Say that the count is 25 at step 100, because the script steps its scheduler every fourth time. If the new
+        # planned step is 50 of 200, the schedule moves to the count 12, and ends at 50.
+        counts_per_step = schedule.count / saved.planned_step
+        target_count = round(counts_per_step * self.position.planned_step)
+
+        # Without `max_steps`, `planned_steps` comes from the length of the data. It is trusted only if the steps so far
+        # match the position in the data. They do not if the script leaves its epochs early, or has several optimizers.
+        end_count = None
+        has_max_steps = saved.limit is not None
+        if planned_steps is not None and (has_max_steps or saved.step_in_data == saved.planned_step):
+            end_count = round(counts_per_step * planned_steps)
+
+        is_moved = self._guard.wrap(schedule.move)(target_count, end_count)
+        if not is_moved:
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,
                 f"zrun could not fit {type(schedule.scheduler).__name__} to the new global batch, so the learning "
@@ -145,7 +151,7 @@ class Resizer:
         old = saved.batching
         new = position.batching
         unit = "samples" if new.counts_samples else "batches"
-        uncertain = arithmetic.count_uncertain(saved, position)
+        max_repeats = arithmetic.count_uncertain(saved, position)
 
         if old.global_batch != new.global_batch and self._rank.rank == 0:
             message = f"the global batch changes from {old.global_batch} to {new.global_batch} {unit}"
@@ -159,11 +165,11 @@ class Resizer:
             if old.counts_samples and new.counts_samples:
                 training_of(self._rank).protection.global_batches = [old.global_batch, new.global_batch]
 
-        if uncertain:
+        if max_repeats:
             self._rank.report_risk(
                 Risk.INEXACT_RESUME,
                 f"the data cannot be dealt out again at the new size, so epoch {saved.epoch} may repeat up to "
-                f"{uncertain} {unit} and omit as many",
+                f"{max_repeats} {unit} and omit as many",
                 f"Keep the number of ranks ({old.ranks}) and the batch size, or let a DistributedSampler, Accelerate "
                 "or zrun's Loader divide the data.",
             )
@@ -174,17 +180,17 @@ class Resizer:
 
     def follow(self, batching: Batching) -> None:
         """Note the present batching, if the script can change it while it trains."""
-        if self._fields:
-            self._varies |= not batching.has_size_of(self.position.batching)
-            self._fields["batching"] = asdict(batching)
+        if self._record_fields:
+            self._script_varies_batch |= not batching.has_size_of(self.position.batching)
+            self._record_fields["batching"] = asdict(batching)
 
     def record(self, epoch: int, batches: int) -> dict[str, Any] | None:
         """Return the JSON that a save needs after this many batches of the epoch. None before `plan`."""
-        if not self._fields:
+        if not self._record_fields:
             return None
         offset = self.position.offset if epoch == self.position.epoch else 0
         place = {"epoch": epoch, "batches": batches, "offset": offset}
-        return self._fields | place | {"leads": self._leads, "varies": self._varies}
+        return self._record_fields | place | {"leads": self._leads, "varies": self._script_varies_batch}
 
     def close(self) -> None:
         """Let go of the script's objects."""

@@ -72,8 +72,11 @@ class StoredShard(NamedTuple):
 
     @property
     def metadata(self) -> ShardMetadata:
-        """Untagged, because a snapshot keeps each rank's buffers, and all shards are compared by their digests."""
-        return ShardMetadata(self.name, self.dtype, tuple(self.shape), tuple(self.offsets), tuple(self.local), "")
+        """The description by which shards of different ranks are matched.
+
+        A `tag` would keep shards with different `copies` apart. Here their digests alone decide, so it is empty.
+        """
+        return ShardMetadata(self.name, self.dtype, tuple(self.shape), tuple(self.offsets), tuple(self.local), tag="")
 
     @property
     def chunk(self) -> Chunk:
@@ -93,7 +96,7 @@ class RankSnapshot:
     @classmethod
     def of(cls, header: SlotHeader, file: str, seal: str) -> "RankSnapshot":
         """Describe the slot `file` from its header."""
-        shards = _located(header["blocks"], header["spans"], file)
+        shards = _stored_shards(header["blocks"], header["spans"], file)
         for index in header.get("absent", ()):
             shards[index] = shards[index]._replace(file="")
         return cls(header, shards, file, seal)
@@ -156,7 +159,8 @@ class SnapshotIndex:
 
         rank_slot = slots[rank]
         shards = [self._locate_bytes(key, rank, shard) for shard in rank_slot.shards]
-        for holder, (name, _, _, offsets, local, _) in rank_slot.header.get("shared", ()):
+        for holder, metadata in rank_slot.header.get("shared", ()):
+            name, _dtype, _shape, offsets, local, _copies = metadata
             shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local))) if holder in slots else None
             if shard is None:
                 raise CheckpointError(f"rank {rank} shares its snapshot with rank {holder}, which has not sealed it")
@@ -172,7 +176,8 @@ class SnapshotIndex:
         ranks = slots[rank].replicas.get(shard.place, [])
         # Begin after `rank`, and wrap around: rank 2 of [0, 2, 4, 6] tries 4, 6 and then 0.
         start = bisect(ranks, rank)
-        for other in (ranks[(start + step) % len(ranks)] for step in range(len(ranks))):
+        for distance in range(len(ranks)):
+            other = ranks[(start + distance) % len(ranks)]
             if other in slots and (key, other) not in self.sparse:
                 replica = slots[other].by_place.get(shard.place)
                 if replica is not None and replica.digest == shard.digest:
@@ -180,11 +185,11 @@ class SnapshotIndex:
         raise CheckpointError(f"rank {rank} has only a mirror without {shard.name}, which no replica still holds")
 
 
-def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
-    """Index the snapshots of `job` on this node. `places` has the paths of each rank's slots."""
+def build_index(paths_by_rank: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
+    """Index the snapshots of `job` on this node. `paths_by_rank` has the paths of each rank's slots."""
     by_rank: dict[SnapshotKey, dict[int, RankSnapshot]] = {}
     snapshot_index = SnapshotIndex()
-    for rank, paths in places.items():
+    for rank, paths in paths_by_rank.items():
         for slot_name, slot_path in zip(SNAPSHOT_SLOTS, paths, strict=True):
             sealed = read_sealed(slot_path)
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
@@ -204,7 +209,7 @@ def build_index(places: Mapping[int, SnapshotPaths], job: str) -> SnapshotIndex:
     return snapshot_index
 
 
-def _located(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
+def _stored_shards(described: Sequence[Sequence[Any]], spans: Sequence[Sequence[Any]], file: str) -> list[StoredShard]:
     return [
         StoredShard(name, dtype, shape, offsets, local, copies, file=file, start=start, end=end, digest=digest)
         for (name, dtype, shape, offsets, local, copies), (start, end, digest) in zip(described, spans, strict=True)

@@ -63,10 +63,15 @@ def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[i
     still the smaller load. The result is [0, 1, 1].
     """
     shards = state.shards
-    on_this_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(state.replicas.writers)}
-    local_writers = [on_this_node[ranks] for ranks in state.replicas.writers]
-    # For each group of ranks with equal shards, the bytes that each of its ranks on this node has been given.
-    loads = {group: {rank: 0 for rank in group if rank in neighbours} for group in set(state.replicas.equal)}
+    # For each shard: the ranks on which it is equal, and those of them that write it to a checkpoint.
+    equal_ranks = state.replicas.equal
+    all_writers = state.replicas.writers
+
+    # Many shards have the same writers, so each distinct set is filtered only once.
+    on_this_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(all_writers)}
+    local_writers = [on_this_node[ranks] for ranks in all_writers]
+    # `loads[group][rank]` counts the bytes given to `rank`, of the shards that are equal on the ranks in `group`.
+    loads = {group: {rank: 0 for rank in group if rank in neighbours} for group in set(equal_ranks)}
     holders = [own_rank] * len(shards)
 
     # A rank copies what it would write to a checkpoint, so that a save can read the snapshot.
@@ -74,12 +79,12 @@ def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[i
         if writers and own_rank not in writers:
             holders[index] = writers[0]
         for writer in writers:
-            loads[state.replicas.equal[index]][writer] += shards[index].bytes
+            loads[equal_ranks[index]][writer] += shards[index].bytes
 
     # The other shards go, largest first, to the least loaded rank that has them.
     remaining = [index for index, writers in enumerate(local_writers) if not writers]
     for index in sorted(remaining, key=lambda index: (-shards[index].bytes, shards[index].name)):
-        bytes_by_rank = loads[state.replicas.equal[index]]
+        bytes_by_rank = loads[equal_ranks[index]]
         least_loaded = min(bytes_by_rank, key=bytes_by_rank.__getitem__)
         holders[index] = least_loaded
         bytes_by_rank[least_loaded] += shards[index].bytes

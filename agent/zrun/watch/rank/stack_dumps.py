@@ -72,12 +72,12 @@ class StackDumper:
         Python runs a handler only in the main thread, which may be stuck. But it writes the number of any handled
         signal to the *wakeup pipe* at once (`signal.set_wakeup_fd`), and the watcher reads that pipe.
         """
-        signal.signal(DUMP_SIGNAL, self._ask)
+        signal.signal(DUMP_SIGNAL, self._handle_dump_signal)
         signal.siginterrupt(DUMP_SIGNAL, False)  # restart interrupted system calls
         # Early in shutdown, Python resets its handlers to the default action, which would kill the process.
         atexit.register(signal.signal, DUMP_SIGNAL, signal.SIG_IGN)
 
-    def _ask(self, _signal: int, _frame: FrameType | None) -> None:
+    def _handle_dump_signal(self, _signal: int, _frame: FrameType | None) -> None:
         """Ask the watcher for a dump, unless it has just written one.
 
         Normally it has, through the wakeup pipe. But the script may have replaced that pipe, as asyncio does.
@@ -90,7 +90,7 @@ class StackDumper:
             return
         self._written_at = time.monotonic()
         self._is_dump_requested = False
-        _write(self._descriptor, "\n".join(_threads(threading.get_ident())))
+        _write(self._descriptor, "\n".join(_format_threads(threading.get_ident())))
 
 
 def serve_in_worker() -> None:
@@ -127,7 +127,7 @@ def _answer_requests(descriptor: int, main: int, named: threading.Event) -> None
         Path(f"/proc/self/task/{_thread.get_native_id()}/comm").write_text(_WORKER_NAME)
     named.set()
     while signal.sigwait({WORKER_SIGNAL}):
-        _write(descriptor, _stack(sys._current_frames().get(main)))  # noqa: SLF001
+        _write(descriptor, _format_stack(sys._current_frames().get(main)))  # noqa: SLF001
 
 
 def _write(descriptor: int, text: str) -> None:
@@ -137,16 +137,17 @@ def _write(descriptor: int, text: str) -> None:
             unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
-def _threads(excluded: int) -> Iterator[str]:
+def _format_threads(excluded: int) -> Iterator[str]:
     """Yield each thread's stack in faulthandler's format, with its name. The main thread comes last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
     frames = sys._current_frames()  # noqa: SLF001 - documented, and there is no other way
     for thread in sorted(frames.keys() - {excluded}, key=lambda ident: ident == main):
-        yield f'Thread 0x{thread:016x} "{names.get(thread, "?")}" (most recent call first):\n{_stack(frames[thread])}'
+        heading = f'Thread 0x{thread:016x} "{names.get(thread, "?")}" (most recent call first):'
+        yield f"{heading}\n{_format_stack(frames[thread])}"
 
 
-def _stack(frame: FrameType | None) -> str:
+def _format_stack(frame: FrameType | None) -> str:
     lines: list[str] = []
     while frame is not None and len(lines) < MAX_FRAMES:
         code = frame.f_code

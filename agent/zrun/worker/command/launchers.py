@@ -40,10 +40,10 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     A process may call this twice: from zrun's `sitecustomize`, and as a rank with its script's `arguments`. The second
     call only replaces the record.
     """
-    is_watching = script_start.is_recorded()
+    was_called_before = script_start.is_recorded()
     if arguments is not None:
         script_start.record(arguments, workdir, env.snapshot())
-    elif not is_watching:
+    elif not was_called_before:
         # /proc has the environment with which the process began, without any later changes.
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in procfs.environ(os.getpid()).items()}
         script_start.record(sys.orig_argv[1:], workdir, variables)
@@ -60,7 +60,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     elif env.get(env.TASK_FOLDERS):
         # srun's tasks have become one job, and this is the second start of a task's script.
         installers["srun-tasks"] = srun.hook_second_start
-    if is_watching:
+    if was_called_before:
         return
     for name, install in installers.items():
         for module in FEATURES[name].modules:

@@ -37,20 +37,25 @@ _on_api_use: list[Callable[[], object]] = []
 
 def seed_script(rank: RankContext, arguments: list[str]) -> None:
     """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
-    seed = int(env.get(env.SEED) or rank.settings.seed)
+    configured_seed = int(env.get(env.SEED) or rank.settings.seed)
     guard = Guard("detection of zrun imports", rank.warn)
-    seeded = bool(seed or rank.settings.seed_explicit)
-    if seeded or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, seed)
+    job_sets_seed = bool(configured_seed or rank.settings.seed_explicit)
+    if job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
+        seeder = _Seeder(rank, configured_seed)
     else:
-        job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
-        job_seed = int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
-        seeder = _Seeder(rank, job_seed + rank.rank)  # below 2**32, because scripts pass torch.initial_seed() to NumPy
-        _on_api_use[:] = [partial(seeder.switch, seed)]
+        seeder = _Seeder(rank, _seed_from_job_id() + rank.rank)
+        # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
+        _on_api_use[:] = [partial(seeder.switch, configured_seed)]
 
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
+
+
+def _seed_from_job_id() -> int:
+    """Return a hash of 31 bits. Scripts pass `torch.initial_seed()` to NumPy, which rejects 2**32 and more."""
+    job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
+    return int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
 
 
 def api_used() -> None:

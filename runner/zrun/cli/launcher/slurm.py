@@ -123,7 +123,7 @@ class SlurmFollower:
             outside_allocation=True,
             as_json=self.as_json,
             continued=self._has_history,
-            gives_way=partial(_gives_way, self.folder),
+            gives_way=partial(_announce_if_replaced, self.folder),
         )
         self._has_history = True
         self._shown_code = None
@@ -152,9 +152,12 @@ class SlurmFollower:
         """Say how the run has ended, unless a viewer has, and return its exit code."""
         target = self._target
         has_verdict = standing.has_begun and standing.run_state in FINAL
-        was_cancelled = standing.is_stopped or (standing.was_cancelled and not standing.has_begun)
-        # A job that was cancelled in the queue has no verdict, or an outdated one such as PREEMPTED.
-        if was_cancelled and not (has_verdict and standing.state == standing.run_state):
+        # `is_stopped` stands for `zrun stop`, and `was_cancelled` for `scancel`.
+        was_stopped = standing.is_stopped or (standing.was_cancelled and not standing.has_begun)
+        # A run that is stopped while it trains writes a verdict that says so. One that is stopped in the queue has no
+        # verdict, or an outdated one such as PREEMPTED.
+        has_current_verdict = has_verdict and standing.state == standing.run_state
+        if was_stopped and not has_current_verdict:
             console.say(f"zrun: {target.job} was stopped while Slurm job {standing.job} was waiting")
             if self.as_json:
                 console.put_json(target.status_json())
@@ -177,7 +180,7 @@ def _log_tail(standing: Standing) -> str:
     return "".join(f"\n    {line}" for line in last_lines(Path(log), 12)) if log else ""
 
 
-def _gives_way(folder: RunFolder) -> bool:
+def _announce_if_replaced(folder: RunFolder) -> bool:
     """Return whether the batch script is dropping this run to continue an older one, and tell the user if so."""
     if job := other_runs.read_match(folder):
         console.say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")

@@ -46,9 +46,11 @@ class ResumeNotice:
         if kind != self._latest_kind:
             self._latest_kind = kind
             self._latest_kind_since = now
+        # Every job lacks a snapshot or a mirror for a moment. That is worth a line only if it lasts.
         is_settling = _may_improve_soon(point) and now - self._latest_kind_since < _SETTLE_S
         reread_s = point.get("reread_s", 0)
-        if (kind == self._shown_kind and reread_s <= _REREAD_GROWTH_FACTOR * self._shown_reread_s) or is_settling:
+        is_news = kind != self._shown_kind or reread_s > _REREAD_GROWTH_FACTOR * self._shown_reread_s
+        if is_settling or not is_news:
             return None
 
         self._shown_reread_s = reread_s
@@ -92,7 +94,10 @@ def _has_trained(status: JobStatus) -> bool:
     if status["state"] not in {JobState.RUNNING, JobState.STARTING}:
         return False
     first_step = last_attempt(status)["first_step"]
-    return status["step"] >= first_step + _FIRST_STEPS if first_step else not status["step"]
+    if first_step:
+        return status["step"] >= first_step + _FIRST_STEPS
+    # The attempt has shown no step. If the job has never shown one either, there may be none to wait for.
+    return not status["step"]
 
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
@@ -103,4 +108,5 @@ def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
         fallbacks = (point.get("after_node_loss"), point.get("after_allocation_loss"))
         starts_over = [fallback is not None and fallback["source"] == ResumeKind.START for fallback in fallbacks]
         return ResumeKind.ZRUN, bool(point.get("missing_mirror")), *starts_over
+    # If the source is START, `obstacle` says why.
     return point["source"], point["obstacle"]

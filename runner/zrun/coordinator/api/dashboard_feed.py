@@ -51,7 +51,7 @@ class DashboardFeed:
     def now(self, job: JobRecord) -> LiveUpdate:
         """Build the live update: the ranks' progress, the current warnings and the charts' newest point."""
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
-        stragglers = [] if job.state.over else job.watch.stragglers.now
+        stragglers = [] if job.state.over else job.watch.stragglers.current
         # `disorder` is a warning that the script's collective timeout would expire before the watchdog acts.
         timeout_conflicts = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
         return {

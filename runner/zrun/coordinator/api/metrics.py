@@ -145,7 +145,7 @@ def _stragglers(jobs: list[JobRecord]) -> Iterator[Metric]:
     waiting_share = _gauge("zrun_job_straggling", "Fraction of time that ranks wait for a straggler.")
     slowdown = _gauge("zrun_straggler_slowdown", "How many times as slow as its peers a straggler is.", "node", "who")
     for job in jobs:
-        stragglers = list(job.watch.stragglers.now) if not job.state.over else []
+        stragglers = list(job.watch.stragglers.current) if not job.state.over else []
         waiting_share.add_metric([job.id], max((straggler.lost for straggler in stragglers), default=0.0))
         for straggler in stragglers:
             slowdown.add_metric([job.id, straggler.node, straggler.who], straggler.factor)

@@ -102,7 +102,7 @@ class JobViews:
         )
         if not self._job.over:
             view["steps_per_s"] = self.steps_per_s
-            view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.now]
+            view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.current]
             # `disorder` warns that the script's collective timeout would expire before the watchdog acts.
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
         return self._with_timestamps(self._with_restored(view))

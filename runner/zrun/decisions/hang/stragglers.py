@@ -33,6 +33,7 @@ STEPS: Final = 50
 """The least number of steps over which ranks are compared."""
 SAMPLES: Final = 5
 """The number of windows, of at least ten steps each, in most of which a straggler must be slower."""
+_WINDOW_STEPS: Final = STEPS // SAMPLES
 RECOVERED_S: Final = 60.0
 """A finding is withdrawn only after this long, so that a rank near the threshold is not reported again and again."""
 MIN_OWN_TIME_S: Final = 0.002
@@ -136,17 +137,15 @@ class StragglerDetector:
     """Samples the heartbeats of one attempt and tracks its stragglers.
 
     The coordinator calls `look` with the latest heartbeats. Every ten steps or more, that takes a sample of each rank's
-    own time, and replaces `now`, the list of current stragglers, with those of the recent samples. `findings` turns
-    them into warnings for the user, and `persistent` names the nodes that have been slow for long enough to be
-    replaced.
+    own time, and finds the `current` stragglers in the recent samples. `findings` turns them into warnings for the
+    user, and `persistent` names the nodes that have been slow for long enough to be replaced.
     """
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=3 * SAMPLES)
         self._accounts: Mapping[int, Account] = {}
         """Each rank's time account at the previous sample."""
-        self.now: list[Straggler] = []
-        """The current stragglers. A parameter named `now` is the time, as usual."""
+        self.current: list[Straggler] = []
         self.stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank, which may run several. The caller sets them, if they are known."""
         self._slow_since: dict[str, float] = {}
@@ -169,27 +168,27 @@ class StragglerDetector:
         if not self._take_sample(rows, accounts):
             return []
 
-        before = {(straggler.who, straggler.ranks) for straggler in self.now}
-        self.now = [
+        before = {(straggler.who, straggler.ranks) for straggler in self.current}
+        self.current = [
             replace(straggler, throttled=_describe_throttling(straggler.node, throttled(straggler.node)))
             for straggler in self._find(nodes)
         ]
-        return [straggler for straggler in self.now if (straggler.who, straggler.ranks) not in before]
+        return [straggler for straggler in self.current if (straggler.who, straggler.ranks) not in before]
 
     def findings(self, now: float) -> list[Finding]:
         """Return the stragglers as findings, and withdraw those that have recovered. Call after every `look`."""
-        self._last_slow |= {straggler.who: (now, straggler) for straggler in self.now}
+        self._last_slow |= {straggler.who: (now, straggler) for straggler in self.current}
         recovered = [straggler for at, straggler in self._last_slow.values() if now - at >= RECOVERED_S]
         for straggler in recovered:
             del self._last_slow[straggler.who]
         return [
             *(straggler.to_finding(over=True) for straggler in recovered),
-            *(straggler.to_finding() for straggler in self.now),
+            *(straggler.to_finding() for straggler in self.current),
         ]
 
     def persistent(self, now: float, for_s: float) -> dict[str, str]:
         """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
-        slow = [straggler for straggler in self.now if not straggler.stages]
+        slow = [straggler for straggler in self.current if not straggler.stages]
         self._slow_since = {straggler.node: self._slow_since.get(straggler.node, now) for straggler in slow}
         return {straggler.node: straggler.text for straggler in slow if now - self._slow_since[straggler.node] >= for_s}
 
@@ -203,7 +202,7 @@ class StragglerDetector:
         if step < sampled_step:
             # The steps have started over, so the old samples no longer apply.
             self._samples.clear()
-        elif step - sampled_step < STEPS // SAMPLES:
+        elif step - sampled_step < _WINDOW_STEPS:
             return False
 
         before = self._accounts
@@ -249,12 +248,14 @@ class StragglerDetector:
         return stragglers + _find_slow_stages(ranks_by_stage, nodes, recent)
 
     def _recent(self) -> Sequence[_Sample]:
-        """Return the fewest latest samples that number at least SAMPLES and span STEPS steps, or else none."""
+        """Return the latest SAMPLES samples, or more if needed to cover STEPS steps. Return [] if there are too few."""
         samples = list(self._samples)
-        for start in range(len(samples) - SAMPLES, -1, -1):
-            # A sample's step is the end of its window, so the first window adds its ten steps to this difference.
-            if samples[-1].step - samples[start].step >= STEPS - STEPS // SAMPLES:
-                return samples[start:]
+        for count in range(SAMPLES, len(samples) + 1):
+            recent = samples[-count:]
+            # A sample's step is the end of its window, so those of steps 10 to 50 cover 50 steps.
+            covered_steps = recent[-1].step - recent[0].step + _WINDOW_STEPS
+            if covered_steps >= STEPS:
+                return recent
         return []
 
 
@@ -263,16 +264,22 @@ def _find_slow(recent: Sequence[_Sample]) -> set[int]:
     if any(len(sample.own) < 2 for sample in recent):
         return set()
 
-    # `_is_slow` takes a pass over all ranks for each rank. So first keep only the ranks that exceed a cheap lower bound
-    # of the threshold in most samples.
-    thresholds = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
-    candidates = [
-        rank
-        for rank in recent[-1].own
-        if 2 * sum(own.get(rank, 0.0) >= threshold for own, threshold in thresholds) > len(thresholds)
-    ]
-    slow = {rank for rank in candidates if _is_slow(rank, recent)}
+    slow = {rank for rank in _find_candidates(recent) if _is_slow(rank, recent)}
     return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
+
+
+def _find_candidates(recent: Sequence[_Sample]) -> list[int]:
+    """Return the ranks that may be slow. This only saves time: `_is_slow` for every rank would be quadratic.
+
+    Each rank has other peers, and so another threshold. A candidate reaches the lowest of those in most samples.
+    """
+    thresholds = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
+    candidates = []
+    for rank in recent[-1].own:
+        slow_samples = sum(own.get(rank, 0.0) >= threshold for own, threshold in thresholds)
+        if slow_samples > len(recent) / 2:
+            candidates.append(rank)
+    return candidates
 
 
 def _find_slow_stages(

@@ -85,7 +85,7 @@ def find_root_cause(
     # ECHO and OURS are never the rank's own doing.
     own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
 
-    if suspicion is not None and not suspicion.cleared and not _explains(own_failure, suspicion, ordered):
+    if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
         return _hang_verdict(suspicion, ordered)
     if own_failure is not None:
         return _failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
@@ -102,18 +102,18 @@ def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
     return list({(failure.rank, failure.node): failure for failure in failures}.values())
 
 
-def _explains(proof: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
+def _outweighs_hang(likeliest: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
     """Return whether the likeliest of the `failures` explains the incident better than the suspected hang."""
-    if proof is None or proof.kind is FailureKind.HUNG:
+    if likeliest is None or likeliest.kind is FailureKind.HUNG:
         return False
     # `noticed` describes an exception that the script has caught. The suspect stalled afterwards, so it did hang.
-    if proof.rank in suspicion.ranks and proof.noticed:
+    if likeliest.rank in suspicion.ranks and likeliest.noticed:
         return False
     # A node or the suspect itself has failed, which only looked like a hang.
-    if proof.kind is FailureKind.NODE or proof.rank in suspicion.ranks:
+    if likeliest.kind is FailureKind.NODE or likeliest.rank in suspicion.ranks:
         return True
     # The suspect has merely exited early, while another rank has a real error.
-    if suspicion.kind == "early-exit" and weigh(proof) is Weight.CAUSE:
+    if suspicion.kind == "early-exit" and weigh(likeliest) is Weight.CAUSE:
         return True
 
     # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.
@@ -179,18 +179,7 @@ def _failure_verdict(
     if lost_nodes:
         reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
 
-    headline = format_headline(cause)
-    if any(failure.batch != cause.batch for failure in alike):  # one rank's id would pass for that of the step
-        headline = headline.replace(f", batch {cause.batch}", "")
-    if fault is FaultClass.DISK and not mentions_disk_full(headline):
-        detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
-        if detail:
-            headline += f": {truncate_line(detail)}"
-    # The headline begins with one rank or node. Name all that failed alike instead.
-    if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
-        headline = format_ranks(failure.rank for failure in alike) + headline[len(f"rank {cause.rank}") :]
-    if len(alike) > 1 and cause.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and cause.rank < 0:
-        headline = format_nodes(alike) + headline[len(f"node {cause.node}") :]
+    headline = _failure_headline(cause, alike, fault)
 
     # Kills from outside that hit different ranks are separate events, and must not look like a repeat.
     if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
@@ -207,6 +196,25 @@ def _failure_verdict(
         alike=_ranks(alike) if rank is not None else (),
         same_as=signature,
     )
+
+
+def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClass) -> str:
+    """Return the headline of `cause`, edited so that it holds for all the failures that are `alike`."""
+    headline = format_headline(cause)
+    # If the ranks had different batches, naming one would suggest that all have failed on it.
+    if any(failure.batch != cause.batch for failure in alike):
+        headline = headline.replace(f", batch {cause.batch}", "")
+    if fault is FaultClass.DISK and not mentions_disk_full(headline):
+        detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
+        if detail:
+            headline += f": {truncate_line(detail)}"
+
+    # The headline begins with "rank 2" or "node a". Replace those words with the list of all ranks or nodes.
+    if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
+        headline = format_ranks(failure.rank for failure in alike) + headline[len(f"rank {cause.rank}") :]
+    if len(alike) > 1 and cause.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and cause.rank < 0:
+        headline = format_nodes(alike) + headline[len(f"node {cause.node}") :]
+    return headline
 
 
 def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:

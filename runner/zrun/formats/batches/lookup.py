@@ -11,7 +11,7 @@ step 3 trains on batch 4. A recorded batch may instead be named by its content, 
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from zrun.core.batches.bad_samples import batches_among
 from zrun.core.batches.batch_id import BatchId, names_content
@@ -82,20 +82,19 @@ def _name_query(step: int | None, batch: str | None) -> str:
     return f"the batch of step {step}" if step else "a training batch"
 
 
-def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
-    """Describe a step's batches, or the batch with an id, from the newest attempt that has them on record.
+class _RecordSearch(NamedTuple):
+    """What the records of all attempts say about one step, or about one batch id."""
 
-    In the result, `samples` has the samples of all ranks, and `ranks` has each rank's share. A stream has no indices,
-    so its shares have `stream_batches`, the batches' numbers in the loader's pass.
+    step: int | None
+    """The step that was searched for."""
+    versions: list[dict[str, Any]]
+    """{"attempt": number, "ranks": shares}, newest first. There are several if a repeated step got other batches."""
+    uses: set[tuple[int, int]]
+    """In a search for an id, each (attempt, step) that has trained on that batch."""
 
-    If a step was asked for, `earlier` lists the attempts in which that step got other batches. If an id was asked for,
-    `uses` lists every step that trained on that batch.
-    """
-    if batch is not None:
-        _parse_id(batch)  # raises for a malformed id
 
-    # `versions` gets {"attempt": number, "ranks": shares} for each distinct answer, newest first. `uses` gets (attempt,
-    # step) pairs.
+def _search_records(run: RunFolder, step: int | None, batch: str | None) -> _RecordSearch:
+    """Search for the id `batch`, or else for `step`, or else for the latest step."""
     versions: list[dict[str, Any]] = []
     uses: set[tuple[int, int]] = set()
     for attempt in _recorded_attempts(run):
@@ -117,7 +116,15 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         is_repetition = any(all(share in version["ranks"] for share in shares) for version in versions)
         if shares and not is_repetition:
             versions.append({"attempt": attempt, "ranks": shares})
+    return _RecordSearch(step, versions, uses)
 
+
+def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch: str | None) -> dict[str, Any]:
+    """Describe a step's batches, or the batch with an id, from the newest attempt that has them on record."""
+    if batch is not None:
+        _parse_id(batch)  # raises for a malformed id
+
+    step, versions, uses = _search_records(run, step, batch)
     if not versions:
         raise NotFoundError(
             f"{run.job} has no record of {_name_query(step, batch)}",
@@ -125,9 +132,12 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         )
 
     newest = versions[0]
-    first_batch = versions[0]["ranks"][0]["batch"]
+    # A step has batches on several ranks. The first one stands for all of them in the summary.
+    first_batch = newest["ranks"][0]["batch"]
     parsed_id = None if names_content(first_batch) else _parse_id(first_batch)
-    step = step or max((used_step for attempt, used_step in uses if attempt == newest["attempt"]), default=None)
+    if not step:
+        # An id was asked for, so give the last step that has trained on it.
+        step = max((used_step for attempt, used_step in uses if attempt == newest["attempt"]), default=None)
     return {
         "batch": first_batch,
         "epoch": parsed_id.epoch if parsed_id else None,
@@ -136,9 +146,10 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
         "step": None if first_batch in skip else step,
         "samples": [sample for share in newest["ranks"] for sample in share["samples"]],
         "samples_are": "indices of the dataset",
-        "known_end": True,
+        "known_end": True,  # these samples certainly exist, since they were read
         "data": {"kind": "recorded", "skip": sorted(skip)},
-        **newest,
+        "attempt": newest["attempt"],
+        "ranks": newest["ranks"],
         "earlier": versions[1:] if batch is None else [],
         "uses": [{"attempt": attempt, "step": used_step} for attempt, used_step in sorted(uses)],
     }

@@ -82,10 +82,12 @@ def plan_pruning(
         # An attempt that started from scratch also claims step 0, which needs no protection.
         resumed_from={resume_step} if resume_step else set(),
     )
-    return retention.apply_policy(checkpoints, keep, protected, damaged_too=damaged_too, changes_of=_describe_changes)
+    return retention.apply_policy(
+        checkpoints, keep, protected, damaged_too=damaged_too, changes_of=_describe_added_files
+    )
 
 
-def _describe_changes(checkpoint: CheckpointInfo) -> str:
+def _describe_added_files(checkpoint: CheckpointInfo) -> str:
     return describe_added(find_added(checkpoint.path))
 
 
@@ -114,7 +116,7 @@ def select_deletable(
             is_being_read=get_storage(directory).being_read(checkpoint.path),
             is_pinned=checkpoint.step in pinned,
             is_requested=checkpoint.step in requested,
-            changes=_describe_changes(checkpoint),
+            changes=_describe_added_files(checkpoint),
         )
         if not find_reason_to_keep(state, ground):
             deletable.append(checkpoint)
@@ -180,22 +182,30 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     state = SavedState(changes=describe_added(find_added(entry)))
     reason_to_keep = find_reason_to_keep(state, Occasion.REWRITTEN)
 
+    # The name of a save that was written in place is unique, so it need not be freed.
     is_written_in_place = parse_prefix(entry.name) is not None
-    place = entry
-    if isinstance(directory, Path) and isinstance(entry, Path) and not is_written_in_place:
-        if reason_to_keep:
-            place = set_aside(directory, entry)
-        elif (trash := _move_to_trash(directory, entry)) is not None:
-            _delete_trashed(trash)
-        else:
-            # The file system cannot rename the folder, so it is deleted where it is.
-            moves.remove_files(entry)
-    elif not reason_to_keep:
-        remove(directory, entry)
+    if is_written_in_place or not isinstance(directory, Path) or not isinstance(entry, Path):
+        if not reason_to_keep:
+            remove(directory, entry)
+            return True
+        kept_as = entry
+    elif reason_to_keep:
+        kept_as = set_aside(directory, entry)
+    else:
+        _discard(directory, entry)
+        return True
 
-    if reason_to_keep:
-        warn(f"an outdated checkpoint is kept as {place}, because {reason_to_keep}")
-    return not reason_to_keep
+    warn(f"an outdated checkpoint is kept as {kept_as}, because {reason_to_keep}")
+    return False
+
+
+def _discard(directory: Path, entry: Path) -> None:
+    """Delete an entry by way of the trash, or where it is if the file system cannot rename it."""
+    trash_path = _move_to_trash(directory, entry)
+    if trash_path is None:
+        moves.remove_files(entry)
+    else:
+        _delete_trashed(trash_path)
 
 
 def set_aside(directory: Path, entry: Path) -> Path:

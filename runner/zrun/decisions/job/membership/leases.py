@@ -56,9 +56,12 @@ def is_proved_down(absence: Absence, witness: Witness) -> bool:
 
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
     """Return the absent nodes whose ranks may still be running because the attempt has made progress."""
+    # An extension needs a collective of all nodes. So there is none once any node has been gone for a whole lease.
+    # That holds for a lost node, unless it was declared lost early because its agent had died.
     for absence in absent:
-        if absence.lost and (absence.died is None or now - absence.died >= lease_s):
-            return frozenset()  # no collective has included all nodes for a lease
+        has_died_recently = absence.died is not None and now - absence.died < lease_s
+        if absence.lost and not has_died_recently:
+            return frozenset()
 
     nodes = set()
     for absence in absent:
