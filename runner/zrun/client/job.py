@@ -215,6 +215,7 @@ def _is_queued(status: Status) -> bool:
 def _new_saves(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
     """Return the new saves under `key`, except those of earlier steps that were still being written."""
     old = before.raw.get(key, [])
+    # `before.step` may have been in progress, so a save of the step before it is still up to date.
     return [save for save in after.raw.get(key, []) if save not in old and (save["step"] or 0) >= before.step - 1]
 
 

@@ -47,6 +47,7 @@ def spell_out(hint: str, typed: str) -> str:
     if not match["added"]:
         advice = f"{match[0]}: `{typed}`"
     else:
+        # For example, `zrun train.py` becomes `zrun --resume=JOB train.py`.
         start = "zrun run" if typed.startswith("zrun run ") else "zrun"
         advice = f"run the same command with --resume: `{start} {match['added']}{typed.removeprefix(start)}`"
     return hint[: match.start()] + advice + hint[match.end() :]

@@ -19,8 +19,8 @@ class Speed:
 def step_flops(params: int, tokens: int, shape: Shape | None, checkpointing: str) -> float:
     """Return the FLOPs of one step on one rank.
 
-    Each token costs 6 N, plus 12 x layers x heads x width x T for attention (PaLM, appendix B). Activation
-    checkpointing adds a third.
+    With N parameters and sequences of T tokens, each token costs 6 N, plus 12 x layers x heads x width x T for
+    attention (PaLM, appendix B). Activation checkpointing adds a third.
     """
     per_token = 6.0 * params
     if shape is not None:

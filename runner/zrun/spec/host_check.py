@@ -167,8 +167,9 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
         return
 
     version, torch = answer
+    # The setup commands may still install or upgrade torch. And if the job names no Python, the probe has run on zrun's
+    # own interpreter, which need not be the one that trains.
     if spec.setup or (torch == "none" and spec.python is None):
-        # Do not judge this torch. The setup may install or upgrade it, and the ranks may not use zrun's interpreter.
         torch = "unknown"
     if problem := _describe_problem(version, torch):
         raise SpecError(f"{python}: {problem}")

@@ -11,9 +11,8 @@ The first half of this file computes these times. The second half has the `drive
 machine calls after every event. Avoiding false alarms matters more than speed here, because many scripts let rank 0
 write files long after the others have exited.
 
-`exit_s` is the job's `watchdog.exit`: how long an idle process may outlive its script. A *worker* is the record of one
-rank, and `worker.early` marks its exit as premature. `state.failures(failing=False)` lists only definite failures,
-without the exceptions that a script may still catch. `state.observing` means that the job runs under `--observe`.
+A *worker* is the agent's record of one rank. Its times that end in `_at` are monotonic, and those in `_unix` come from
+the wall clock. `exit_s` is the job's `watchdog.exit`: how long an idle process may outlive its script.
 """
 
 import math
@@ -76,13 +75,8 @@ def _all_steps_done(workers: list[WorkerRecord]) -> bool:
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
     """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it.
 
-    The first case that applies decides. "None", "all" and "one" refer to the ranks in `alive`:
-
-        none waits in a collective, and zrun would see it if one did   never, unless they must save together
-        all are exiting too                                            `exit_s` after the exit
-        one waits in a collective                                      WINDOW_S after the exit or the wait's start
-        `ended` has quit mid-script, or one is in a later step         WINDOW_S after the exit
-        otherwise                                                      `exit_s` after the exit
+    If another rank evidently needs it, that is after the short WINDOW_S. In doubt, the ranks that are still `alive` get
+    `exit_s` to end too.
     """
     assert ended.ended_at is not None
     # The rank has called exec, so its heartbeat no longer tells how far it has come.
@@ -100,14 +94,16 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
         return math.inf  # independent ranks may exit at any time, and one may write files for hours
     if others_are_exiting:
         return ended.ended_at + exit_s
-    if waiting_since:
+    if waiting_since:  # a rank waits in a collective, which `ended` will never join
         return max(ended.ended_at, min(waiting_since)) + WINDOW_S
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
 
+    # The script of `ended` has finished. It was needed if another rank has gone on to a later step.
     last_step = 0
     if ended.heartbeat is not None:
-        # Without a Session, the heartbeat shows the next step as soon as one completes.
+        # A rank without STOPS_AT_STEP shows step 101 as soon as it completes step 100, even if that is its last. So
+        # only step 102 proves that it trains on.
         lead = 0 if Flag.STOPS_AT_STEP in ended.flags else 1
         last_step = max(ended.heartbeat.completed + lead, ended.heartbeat.step)
     others_went_on = any(heartbeat.step > last_step for heartbeat in heartbeats)
@@ -131,6 +127,7 @@ ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that exited with code 0 before the others, with the time at which that becomes a failure."""
     record = state.record
+    # `observing` means that the job runs under `--observe`, where an early exit is no failure by itself.
     if state.doing not in ACTIVE_STATES or not record.living or not record.all_seen or state.observing:
         return []
     if all(worker.finished_at is not None for worker in record.living):
@@ -148,6 +145,7 @@ def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
     if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.killing:
         return []
+    # `leaving_at` is when the exception in flight, the *candidate*, became certain to be uncaught.
     return [
         (worker, worker.leaving_at + LEAVING_S)
         for worker in state.record.living
@@ -160,6 +158,7 @@ def linger_at(state: NodeState) -> float | None:
     record = state.record
     if state.doing not in ACTIVE_STATES or record.killing or not record.living or not record.all_seen:
         return None
+    # Every script must have succeeded, whether its process is gone (`finished`) or not yet (only `finished_at`).
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
 
@@ -202,6 +201,7 @@ def all_succeeded(state: NodeState) -> bool:
     """Whether every local rank has succeeded, so that losing the shim no longer matters."""
     if state.doing == Doing.FINISHED:
         return True
+    # `failing=False` asks for definite failures only, without the exceptions that a script may still catch.
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
 
 
@@ -240,7 +240,7 @@ def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
     if not state.observing and (any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)):
         return True
 
-    # `record.spawned` is the one group whose ranks are being reported.
+    # The node reports the ranks of only one group, `record.spawned`. No other can take the blame for the script.
     script_failure = failure_of(group.script, state.node, job_failing=False, why="")
     if script_failure is None or group is not state.record.spawned:
         return False
@@ -280,7 +280,7 @@ def drive_phase(state: NodeState) -> None:
         _warn_of_exceptions(state)
 
     for worker, at in early_exit_deadlines(state):
-        worker.early = state.now >= at
+        worker.early = state.now >= at  # this makes the exit count among the failures below
     if state.failures(failing=False):
         state.record.failed_at = state.now
         state.transition(Doing.FAILED)

@@ -35,6 +35,7 @@ def full_disks(places: Iterable[Path], file_without_space: str | None = None) ->
             else:
                 descriptions.append(_describe_disk_of(Path(file_without_space)))
 
+    # A call to an unresponsive file system may block for ever, so search in a thread that can be abandoned.
     thread = threading.Thread(target=search, name="zrun-disks", daemon=True)
     thread.start()
     thread.join(LIMIT_S)

@@ -11,6 +11,9 @@ from typing import Final, NamedTuple
 
 from zrun.core.host.procfs import PROC, read_proc
 
+# A line of /proc/PID/maps has the address range, permissions, offset, device, inode and path. The permissions end in
+# `p` for a private mapping, and in `s` for a shared one:
+#     7f10a000-7f10c000 rw-s 00000000 00:19 42    /dev/shm/torch_123
 _RANGE: Final = rb"^([0-9a-f]+)-([0-9a-f]+) "
 _PRIVATE: Final = re.compile(_RANGE + rb"rw.p", re.MULTILINE)
 _SHARED: Final = re.compile(_RANGE + rb"...s \S+ \S+ \S+ +(.*)", re.MULTILINE)
@@ -64,10 +67,12 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
         with (PROC / str(pid) / "pagemap").open("rb", buffering=0) as file:
             for start, end in ranges:
                 for address in range(start - start % stride, end, stride):
+                    # Read only the part of the window that lies inside this mapping.
                     first = max(start, address) // mmap.PAGESIZE
                     pages = min(end, address + window) // mmap.PAGESIZE - first
                     if pages > 0:
                         entries = os.pread(file.fileno(), pages * _ENTRY_BYTES, first * _ENTRY_BYTES)
+                        # Each page has one little-endian entry, so its top byte comes last.
                         flags += entries[_ENTRY_BYTES - 1 :: _ENTRY_BYTES]
     except OSError:
         return None

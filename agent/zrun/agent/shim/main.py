@@ -97,10 +97,11 @@ class Shim:
     `control` is the socket for requests and messages, and `beats` the pipe for the agent's keepalives. If the agent
     closes either one, it is gone: the shim kills everything, and exits. If it only stalls:
 
-    1. The shim waits until one of two leases runs out. `_lease_s` limits the agent's silence towards the shim. The
-       *node's* lease is with the coordinator, and `_renewer` tries to renew it meanwhile.
-    2. It sends "ending", and kills the ranks. Without `_outlive`, it then exits.
-    3. Otherwise it keeps their snapshots for up to OUTLIVE_S, and starts no rank.
+    1. The shim waits until the agent has been silent for `_lease_s`, or until the node's lease with the coordinator
+       runs out. Meanwhile, `_renewer` tries to renew that lease in the agent's place.
+    2. It sends "ending", and kills the ranks.
+    3. If the agent has asked for it, the shim stays for up to OUTLIVE_S to keep the ranks' snapshots, and starts no
+       rank. Otherwise it exits.
     4. An agent that recovers reads "ending", and acknowledges it with a "lease" request. Ranks may then start again.
 
     ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them, and OutputRelay copies the
@@ -120,6 +121,7 @@ class Shim:
         self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
         link = ConsoleLink.connect(env.get(env.CONSOLE))
         self._output = OutputRelay(link)
+        # The link has the standard streams of the user's console, if the job has one.
         self._ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
         self._standbys: Standbys | None = None
         self._spawned: dict[int, Spawned] = {}
@@ -139,6 +141,7 @@ class Shim:
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._outlive = False
+        """Whether to stay and keep the snapshots after killing a stalled agent's ranks. A "lease" request sets it."""
         self._awaits_acknowledgement = False
         """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
@@ -161,7 +164,7 @@ class Shim:
 
         try:
             self._standbys = Standbys(self._selector, self._send, process_tree)
-            cleanup = process_tree.kill_all(self._watch)
+            cleanup = process_tree.kill_all(self._watch)  # what an earlier shim has left
             # `begin` starts to track this shim's processes, and returns how it does that, such as "cgroup".
             self._send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
             while not self._over:
@@ -193,9 +196,10 @@ class Shim:
         return True
 
     def _poll(self, *, quick: bool = False) -> None:
+        """Run one turn of the main loop. With `quick`, wait only briefly for something to happen."""
         quick = quick or (self._renewer is not None and self._renewer.active)
         ready = self._selector.select(QUICK_S if quick or self._watch.polling else POLL_S)
-        self._watch.woken_unix = time.time()
+        self._watch.woken_unix = time.time()  # the exits that this turn finds are reported with this time
         for key, _ in ready:
             if key.fileobj is self._control:
                 self._read_control()
@@ -206,6 +210,7 @@ class Shim:
 
         # `turn` reports the processes that have started or exited, through `_send_after_output`.
         self._watch.turn([key.fd for key, _ in ready])
+        # A rank that got SIGKILL first frees its memory, which is slow. Report it without waiting for the exit.
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
         self._check_agent()
@@ -256,6 +261,7 @@ class Shim:
             return 0
 
     def _scan(self) -> None:
+        """Periodically record the job's processes and resources, so that they can be cleaned up later."""
         if self._process_tree is None or self._clock.time < self._scanned_at + SCAN_INTERVAL_S:
             return
         self._scanned_at = self._clock.time
@@ -360,6 +366,8 @@ class Shim:
 
         stat = procfs.read_stat(pid)
         proc = procfs.Proc(pid, stat.started if stat else 0)
+        # A rank that `runs_script` from its first line, as Lightning's do, takes snapshots and gets the shim's signals.
+        # Any other, as from mp.spawn, is only a *member* of a process group, and stays under the script's control.
         try:
             self._watch.add_rank(rank, proc, is_member=not request["runs_script"])
             if request["runs_script"]:
@@ -371,12 +379,18 @@ class Shim:
                 self._watch.signal([rank], signal.SIGKILL)
 
     def _spawn(self, request: SpawnRequest) -> None:
-        """Start a process of the job and reply with "spawned". "not-spawned" replaces its exit if it fails to start."""
+        """Start a process of the job, and reply with "spawned", or with "not-spawned" if that fails at once.
+
+        If the child later fails to execute its program, `_send_after_output` reports its exit as "not-spawned".
+        """
         assert self._process_tree is not None
-        enter = self._process_tree.enter
+        enter = self._process_tree.enter  # the child calls this before it executes its program
 
         def enter_with_sigterm_blocked() -> None:
-            """torchrun would forward SIGTERM and kill the ranks 30 s later. A snapshot's writer would die of it."""
+            """Shield the child from a SIGTERM to all of the job's processes, as at a preemption.
+
+            torchrun would forward the signal and kill the ranks 30 s later. A snapshot's writer would die of it.
+            """
             enter()
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
@@ -403,6 +417,7 @@ class Shim:
             self._process_tree.uses_temp(temp)
 
     def _activate(self, standbys: Standbys, request: ActivateRequest) -> None:
+        """Turn the waiting standbys into the ranks of a new attempt."""
         try:
             self._memory.make(int(rank) for rank in request["ranks"])
             standbys.activate(request, self._watch.add_rank)

@@ -1,4 +1,4 @@
-"""Returns a *pass* over a DataLoader, or epoch, to its saved batch.
+"""After a restart, brings a new iterator of a DataLoader to the batch at which its *pass*, or epoch, was saved.
 
 An EpochReader does the work. While the job is healthy, it counts the batches and records the random generators. After a
 save at batch 40, it skips 37 batches without loading them, loads 38 to 40 again, and compares the last with its digest.
@@ -45,7 +45,8 @@ class PassReader(EpochReader):
 def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tuple[Any, deque[Any]]:
     """Return a new iterator that stands after the saved batch, and the last few batches before that."""
     reader.load_state_dict(state["reader"])
-    reader.prepare(0)  # restores the workers; the epoch's number matters only for saves of old releases
+    # Restore the state of the loader's workers. The argument is the epoch, which only saves of old releases need.
+    reader.prepare(0)
     reader.begin_epoch()  # sets the random generators as they were before `iter(loader)`
     replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
     # To give up is to stop rereading a stream whose order has changed, which makes its epoch longer. That is
@@ -56,7 +57,7 @@ def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tu
 
 
 def _begin_again(loader: Any) -> Any:
-    """Begin a pass with the method that is hooked. A subclass's own `__iter__` may give only a part of a pass."""
+    """Create an iterator with DataLoader's own `__iter__`, since a subclass's may yield only a part of the pass."""
     return DataLoader.__iter__(loader)
 
 

@@ -1,6 +1,7 @@
-"""The first check of a resume: the live objects must equal the saved graph, down to which of them are the same one.
+"""Checks after a restore that the script's variables equal the saved ones, and names each one that differs.
 
-It needs no deterministic kernels, and names the variable.
+Identity counts too: if `a is b` held at the save, it must hold now. No step is run for this check, so it needs no
+deterministic kernels.
 
 The *graph* is the saved form of the script's variables (graph.py). It has a *node*, which is a dict, for each object.
 Immutable values such as numbers are *atoms*, which need no node. A node's `shape` is what cannot be changed in place,
@@ -34,7 +35,12 @@ class GraphComparison:
     `_match` pairs a node with the first live value at its place, and queues it. `_compare` then checks that pair, and
     matches its children. Every further reference to the node must lead to the same live object.
 
-    `held` names the models, the optimizers and their tensors by id. Their memory is saved outside the graph.
+    Args:
+        saved: The graph that has been restored.
+        own: Tells the script's own code from that of libraries.
+        held: The names of the models, the optimizers and their tensors, by id. They are saved outside the graph.
+        was_edited: Whether the script's source has changed since the save.
+
     """
 
     def __init__(self, saved: Graph, own: OwnCode, held: Mapping[int, str], *, was_edited: bool) -> None:
@@ -71,6 +77,7 @@ class GraphComparison:
         return self.differences
 
     def _match(self, reference: Any, value: Any, path: str) -> None:
+        """Check a live value against a saved reference. `value` is MISSING if nothing exists at `path`."""
         if graph.is_left(reference):
             return
         if value is MISSING:
@@ -83,8 +90,9 @@ class GraphComparison:
             self._match_node(reference[0], value, path)
 
     def _match_node(self, index: int, value: Any, path: str) -> None:
+        """Pair a node with a live value on the first visit. On later visits, require the same value again."""
         node = self._graph.nodes[index]
-        # An object belongs to one node only, but any equal text or closed file will do for another.
+        # Two nodes must not lead to one live object. Texts and closed files are exempt: their identity does not matter.
         is_interchangeable = node["kind"] in {Kind.TEXT, Kind.CLOSED}
         is_free = is_interchangeable or id(value) not in self._node_indexes
         if is_free and index not in self._values:
@@ -93,6 +101,7 @@ class GraphComparison:
             self._queue.append(index)
             return
 
+        # The node or the value has been paired before.
         if self._values.get(index, MISSING) is value:
             return
         if is_interchangeable and self._compare(node, value) is None:
@@ -101,6 +110,7 @@ class GraphComparison:
 
     def _compare(self, node: Node, value: Any) -> str | None:
         """Return how a live value differs from its node, or None."""
+        # UNCHANGED is a large container or text, of which only a digest was saved.
         if node["kind"] == Kind.UNCHANGED:
             is_equal = atoms.name_of(type(value)) == node["shape"] and bulk.digest(value) == node["content"]
             return None if is_equal else "differs from the saved one, which was too large to copy"
@@ -117,7 +127,9 @@ class GraphComparison:
         return self._match_members(node, view) or self._match_items(node, view)
 
     def _has_content(self, node: Node, value: Any, view: View) -> bool:
+        """Whether the live value has the node's `content`, whose meaning depends on the kind of value."""
         content: Any = node.get("content")
+        # The memory of a storage or array was saved either in full, or only as a digest.
         if view.data is not None:
             saved = self._graph.bytes_of(node)
             if saved is None:
@@ -132,7 +144,8 @@ class GraphComparison:
         if view.kind is Kind.PASS:
             loop_pass = passes.pass_of(value)
             return loop_pass is not None and loop_pass.restored == content and loop_pass.is_in_place
-        # A log's content is its path, and a function's is its line number, which an edit may move.
+        # The content of a log is its path, which is not compared. That of a function is its line number, which an edit
+        # may have changed.
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):
             return True
         # A set's order matters only if the script may iterate over it.
@@ -183,6 +196,7 @@ class GraphComparison:
                 paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
                 self.differences += [(path, f"does not share what it did with {node['path']}") for path in paths]
             elif "within" in node:
+                # At the save, this memory began `offset` bytes into that of the node `owner`.
                 owner, offset = node["within"]
                 if owner not in self._values:
                     continue

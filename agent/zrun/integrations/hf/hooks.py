@@ -1,6 +1,6 @@
-"""The hooks on transformers.Trainer and its subclasses. Each method has one wrapper, apart from its observers.
+"""The hooks through which zrun follows, saves and resumes a transformers.Trainer or a subclass of it.
 
-Five features of the hook table share the wrappers, and any of them may be off:
+Each hooked method has one wrapper. Five features share these wrappers, and any of them may be off:
 
     trainer-steps       reports the steps and phases, through FrameworkSteps
     trainer-metrics     records the logged values, and judges the loss          logged.py
@@ -11,13 +11,11 @@ Five features of the hook table share the wrappers, and any of them may be off:
 The callback handler is wrapped, so the script's list of callbacks is unchanged. Each installer imports what its own
 feature needs, so that a job without the later layers never loads them.
 
-Tools such as Unsloth and axolotl replace Trainer's methods with edited copies of their source, which have no hooks. So
-the methods are wrapped again when a training begins.
+There are two kinds of hook. A *wrapper*, installed by `Patches.around`, gets the original method as its first argument.
+An *observer* only watches a call, and its errors never reach the script. In an observer that is a generator, the call
+runs at the `yield`.
 
-The wrappers below stand in the order of Trainer's loop. Each passes its event to the `call`, the TrainCall that resumes
-this `train()`, and to the `loop`, the ManagedLoop that keeps zrun's own state. Either is None if its feature does not
-apply. `Patches.around` installs a wrapper, which gets the original method first. An *observer* only watches a call, and
-its errors never reach the script. In an observer that is a generator, the call runs at the `yield`.
+The installers come first in this file. The wrappers follow in the order of Trainer's loop.
 """
 
 import inspect
@@ -73,7 +71,8 @@ _features = _Features()
 
 def install_steps(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    # Install this before `_wrap`, whose wrapper then runs first and takes the last snapshot outside this phase.
+    # The hook that is installed last runs first. `_wrap` comes second, so that its wrapper of `_load_best_model` takes
+    # the final snapshot before this phase begins.
     observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")
     _wrap(patches)
     for event in ("on_substep_end", "on_prediction_step"):
@@ -88,7 +87,12 @@ def install_steps(patches: Patches, rank: RankContext) -> None:
 
 
 def _phase_for_override(patches: Patches, observers: Observers, trainer: Any, /, *_: Any, **__: Any) -> Observation:
-    """Have a subclass's own `_save_checkpoint` count as the save, which it may begin by gathering the weights."""
+    """Report the phase SAVE during a subclass's override of `_save_checkpoint`.
+
+    An override may gather the weights before it calls Trainer's hooked method, and that time belongs to the save. So
+    this trainer's method is hooked for the duration of one `_maybe_log_save_evaluate`.
+    """
+    # With `save_strategy="best"`, Trainer decides to save only after the evaluation.
     may_save = trainer.control.should_save or trainer.control.should_evaluate
     if not may_save or type(trainer)._save_checkpoint is patches.module.Trainer._save_checkpoint:  # noqa: SLF001
         return
@@ -100,7 +104,10 @@ def _phase_for_override(patches: Patches, observers: Observers, trainer: Any, /,
 
 
 def install_metrics(patches: Patches, rank: RankContext) -> None:
-    """Also watch each step's loss: Trainer logs the recent average for a non-finite one (`logging_nan_inf_filter`)."""
+    """Record the values that Trainer logs, and check the loss of each step.
+
+    The logs would not show a non-finite loss: Trainer replaces it with the recent average (`logging_nan_inf_filter`).
+    """
     values = LoggedValues(patches, rank, hides_bad_loss=True)
 
     def logged(_: Any, args: Any, state: Any, control: Any, logs: Any, **__: Any) -> None:  # noqa: ARG001
@@ -120,7 +127,8 @@ def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
 
     _features.resume = TrainCall
     _wrap(patches)
-    patches.around("skip_first_batches", _skip_first_batches, on=patches.module)  # not for Accelerate's other users
+    # This function is Accelerate's. Replace only Trainer's import of it, so that its other users are unaffected.
+    patches.around("skip_first_batches", _skip_first_batches, on=patches.module)
 
 
 def install_engine(patches: Patches, _rank: RankContext) -> None:
@@ -169,6 +177,7 @@ def _wrap(patches: Patches) -> None:
 def _wrap_replaced_methods() -> None:
     """Wrap again the methods that a tool has replaced.
 
+    Tools such as Unsloth and axolotl replace Trainer's methods with edited copies of their source, which have no hooks.
     `train` is left as it is: a script's wrapper of it must get the script's own arguments.
     """
     for patches in _features.patches.values():
@@ -187,12 +196,13 @@ def _call_of(owner: Any) -> "TrainCall | None":
 
 
 def _loop_of(owner: Any) -> "ManagedLoop | None":
+    """Return the loop that keeps zrun's state for a trainer or its callback handler, or None if zrun keeps none."""
     call = _call_of(owner)
     return None if call is None else call.loop
 
 
 def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    """Call `event` with the source of steps and the arguments of a callback, under the feature's guard."""
+    """Report progress by calling `event(steps, *args, **kwargs)` with the rank's FrameworkSteps, under a Guard."""
     if _features.steps is not None:
         _features.steps.call_guarded(event, _features.steps.framework, *args, **kwargs)
 
@@ -221,8 +231,9 @@ def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = N
     assert _features.resume is not None
     _wrap_replaced_methods()
     call = _features.resume(trainer, resume_from_checkpoint, _features.engine)
-    with call.running(_features.calls) as resume, _wrapping_own_step(type(trainer)):
-        return original(trainer, resume, *args, **kwargs)
+    # `running` chooses the checkpoint that Trainer is to load, and lists the call in `calls` while it lasts.
+    with call.running(_features.calls) as checkpoint, _wrapping_own_step(type(trainer)):
+        return original(trainer, checkpoint, *args, **kwargs)
 
 
 @contextmanager
@@ -234,6 +245,7 @@ def _wrapping_own_step(trainer_class: type) -> Iterator[None]:
         return
 
     on_subclass = Patches(patches.feature)
+    # The wrapper expects a plain method. Any other descriptor, such as a staticmethod, is left alone.
     if inspect.isfunction(inspect.getattr_static(trainer_class, "training_step")):
         on_subclass.around("Trainer.training_step", _features.training_step, on=trainer_class)
     try:
@@ -243,6 +255,7 @@ def _wrapping_own_step(trainer_class: type) -> Iterator[None]:
 
 
 def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Load a checkpoint that has only a PEFT adapter from `add_adapter`, which Trainer saves but cannot load."""
     call = _call_of(trainer)
     if call is not None and (folder := call.adapter_checkpoint()) is not None:
         return call.load_adapter(folder)
@@ -251,6 +264,7 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
 
 @_outermost
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Adjust the number of epochs that Trainer plans. A resumed training that had already finished gets none."""
     values = original(trainer, *args, **kwargs)
     if (call := _call_of(trainer)) is not None:
         # The method's arguments are the TrainingArguments and the loader.
@@ -259,11 +273,12 @@ def _set_initial_training_values(original: _Original, trainer: Any, /, *args: An
 
 
 def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Restore zrun's state before the callbacks run, and begin to follow the training after them."""
     _wrap_replaced_methods()
     call = _call_of(handler)
     loop = _loop_of(handler)
     if loop is not None:
-        loop.wrap_reads(_get_batch_samples)
+        loop.wrap_reads(_get_batch_samples)  # also hook a subclass's override of `get_batch_samples`
         loop.restore()
     if call is not None:
         call.model_loaded()
@@ -303,9 +318,10 @@ def _on_epoch_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
 
 @_outermost
 def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Trainer reads all batches of one step."""
+    """Begin a step. Trainer is about to read all of its batches from `args[0]`, the epoch's iterator."""
     if args and isinstance(args[0], Iterator) and (loop := _loop_of(trainer)) is not None:
         args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
+    # Another feature may have installed this shared wrapper, so check that trainer-steps uses it too.
     if _features.steps is not None and _features.steps.uses("Trainer.get_batch_samples"):
         _report(_step_began, trainer.args, trainer.state)
     return original(trainer, *args, **kwargs)

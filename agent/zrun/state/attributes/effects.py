@@ -1,7 +1,16 @@
 """Estimates from the source whether some statements change what zrun saves, or what a restart loses.
 
-`self.model.requires_grad_(False)` is of the first kind, and `self.model.register_forward_hook(...)` of the second.
-Expressions are handled as lists of `names`: `self.bar.update` is `["self", "bar", "update"]`.
+markers.py uses this to decide whether a flag such as `self.done` should be restored:
+
+    if not self.done:
+        self.model.register_forward_hook(...)
+        self.done = True
+
+A restart loses the hook, so this block must run again, and the flag must not be restored. Had the block called
+`self.model.requires_grad_(False)`, its effect would be in the saved state, and the flag should be restored with it.
+
+Expressions are handled as lists of `names`: `self.bar.update` is `["self", "bar", "update"]`. The name "" stands for an
+expression that has none, such as the result of a call.
 """
 
 import ast
@@ -34,6 +43,7 @@ _LEAVES_NO_TRACE: Final = re.compile(
 )
 """Calls that produce output or wait, so it does not matter to the training whether they run again."""
 _DATA: Final = re.compile(r"\w*(dataset|dataloader|sampler)")
+"""The names of the data pipeline's objects, which a restarted script builds anew."""
 _MAX_FOLLOWED_FUNCTIONS: Final = 16
 _UNKNOWN: Final = object()
 
@@ -50,6 +60,7 @@ class Effects:
         self.on_process = False
         """They change something that a restart loses, such as a hook, a global or a dataset."""
         self.unknown = False
+        """They call something whose effect cannot be told."""
 
         self._finder = finder
         self._source = source
@@ -57,11 +68,16 @@ class Effects:
         self._visited: set[FunctionType] = set()
 
     def add(self, work: list[Any], method: Method, owner: Any, skipped: str = "") -> None:
-        """Add the effects of statements in `method`, apart from those on the attribute `skipped`."""
+        """Add the effects of `work`, a list of statements in `method`.
+
+        `skipped` names the flag that is being judged. Changes of the flag itself, as in `self.done = True` or
+        `self.seen.add(key)`, do not count.
+        """
         for node in executed_nodes(work):
             if isinstance(node, ast.Call) and _registers_hook(node):
                 self.on_process = True
             elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+                # This call is a statement of its own, so it is made for its side effects.
                 names = chain_of(node.value.func)
                 if names[:-1] != ["self", skipped] and not _registers_hook(node.value):
                     self._add_call(names or [""], method, owner)
@@ -70,17 +86,19 @@ class Effects:
                     self._add_assignment(target, getattr(node, "value", None), method, owner)
 
     def _add_assignment(self, target: ast.AST, value: Any, method: Method, owner: Any) -> None:
+        """Add the effect of the statement `target = value`."""
         names = chain_of(target) or [""]
         is_global = _is_global(names[0], method)
         if isinstance(target, ast.Name) and not is_global:
             return  # a local variable
 
-        if names[0] == "self" and len(names) == 2:
+        if names[0] == "self" and len(names) == 2:  # self.name = ...
             if self._is_saved(owner, names[1]):
                 self.on_state = True
-            elif attributes_of(owner).get(names[1]) is None:  # the new set-up has not made it either
+            elif attributes_of(owner).get(names[1]) is None:
+                # The attribute was not saved, and the restarted script has not set it either, so it is lost.
                 self.on_process = True
-        elif is_global:
+        elif is_global:  # NAME = ..., or NAME.attribute = ...
             is_inside_saved = len(names) > 1 and self._is_tracked(method.function.__globals__.get(names[0]))
             # Replacing `forward` patches code, which no checkpoint holds, even if the object itself is saved.
             if is_inside_saved and names[-1] != "forward":
@@ -88,8 +106,10 @@ class Effects:
             else:
                 self.on_process = True
         elif isinstance(value, ast.Lambda) or names[-1] == "forward" or any(map(_DATA.fullmatch, names[:-1])):
+            # It patches code or changes the data pipeline, as in `trainer.train_dataset.transform = ...`.
             self.on_process = True
         else:
+            # Any other assignment, such as `group["lr"] = ...`, is assumed to reach into a saved object.
             self.on_state = True
 
     def _add_call(self, names: list[str], method: Method, owner: Any) -> None:
@@ -98,6 +118,7 @@ class Effects:
         if _LEAVES_NO_TRACE.fullmatch(name):
             return
 
+        # In `self.bar.update()`, the receiver is the live object `self.bar`.
         receiver = _resolve(names[:-1], owner)
         if len(names) == 1:
             callee = method.function.__globals__.get(name) if _is_global(name, method) else None
@@ -114,6 +135,8 @@ class Effects:
                 self._visited.add(parsed.function)
                 self.add(parsed.body, parsed, receiver)
         elif _CHANGES_STATE.fullmatch(name) or (receiver is not owner and is_stateful(receiver)):
+            # Besides the known names, any method of another object with a state_dict, such as a scheduler, is assumed
+            # to change that state.
             self.on_state = True
         else:
             self.unknown = True
@@ -144,6 +167,7 @@ def _resolve(names: list[str], owner: Any) -> Any:
         if value is _UNKNOWN:
             break
         members = attributes_of(value)
+        # An nn.Module keeps its submodules in `_modules`, apart from its other attributes.
         value = (members.get("_modules", {}) | members).get(name, _UNKNOWN)
     return _UNKNOWN if value is None else value
 

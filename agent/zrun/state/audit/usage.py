@@ -137,6 +137,7 @@ def _assigned(code: Iterable[CodeType], *, counters: bool) -> set[str]:
         # In `x.name += ...`, a swap precedes the store. Python 3.10 calls it ROT_TWO.
         if current.opname == "STORE_ATTR" and (counters or before.opname not in {"SWAP", "ROT_TWO"}):
             names.add(current.argval)
+        # `x.name[key] = ...` ends with three instructions: load the attribute, load the key, and store.
         elif current.opname == "STORE_SUBSCR" and two_before.opname == "LOAD_ATTR":
             names.add(two_before.argval)
     return names

@@ -49,9 +49,11 @@ def _flags_to_restore(component: str, model: ModuleIndex, source: CheckpointRead
     in_eval = set(source.values[f"eval/{component}"])
     if _interrupted(source):
         return {name: name not in in_eval for name in training_flags(model)}
+
+    # The checkpoint is from a finished training, or from another job.
     if "" in in_eval:
-        return {}  # the root was in eval mode, and a final evaluation must not carry over
-    # Only those that training had switched, such as a frozen BatchNorm.
+        return {}  # the root module was in eval mode, and a final evaluation must not carry over
+    # Restore only the flags that the training had switched, such as that of a frozen BatchNorm.
     switched = in_eval.symmetric_difference(source.values.get(f"began-in-eval/{component}", ()))
     return {name: name not in in_eval for name in switched}
 

@@ -37,12 +37,15 @@ class FileComparison:
         self._warn = warn
 
     def start(self, train_state: TrainState, shards: dict[str, FrozenShard], as_set_up: Collection[Shard]) -> None:
-        """Begin to look for `shards`. Those `as_set_up` are as the script has built them, unchanged by any restore."""
+        """Begin to look for `shards` in the files.
+
+        `as_set_up` lists the shards that are still as the script has built them, unchanged by any restore.
+        """
         self.shards = shards
         self.not_in_files = set(shards)
         try:
             self._search_files(train_state, as_set_up)
-        except Exception as error:  # the other ranks are waiting
+        except Exception as error:  # raising here would leave the other ranks waiting for this one
             self._warn(
                 f"the base model's files could not be compared with its weights: {type(error).__name__}: {error}"
             )
@@ -54,9 +57,11 @@ class FileComparison:
         self.files = ModelFiles(find_model_files(models.values()))
         self.stamps = stamp_files(self.files.paths)
 
+        # A restarted script quantizes the same files again, so those weights count as found without a comparison.
         quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
         parameters = train_state.parameters()
         for shard in as_set_up:
+            # The names `model/fc.weight` and `custom/model/...` both belong to the component `model`.
             component = shard.name.removeprefix("custom/").partition("/")[0]
             if component in quantized and _is_packed(shard, parameters):
                 self.not_in_files.discard(shard.key)
@@ -64,7 +69,8 @@ class FileComparison:
         same_head = {key for key in self.not_in_files if self.files.may_have(self.shards[key])}
         self.not_in_files -= same_head
         self.uncompared = same_head
-        largest_first = sorted(same_head, key=lambda key: -self.shards[key].bytes)  # embeddings are changed most often
+        # The largest shards are usually embeddings, which scripts change most often. So a difference is found early.
+        largest_first = sorted(same_head, key=lambda key: -self.shards[key].bytes)
         if same_head:
             self.thread.start(lambda: self._compare(largest_first))
 
@@ -74,6 +80,7 @@ class FileComparison:
             if self._cancelled.is_set():
                 return
             try:
+                # `read` returns a tensor only if its checksum equals the shard's.
                 is_equal = self.files.read(self.shards[key]) is not None
             except (MemoryError, RuntimeError):
                 is_equal = False
@@ -85,7 +92,8 @@ class FileComparison:
 
     def ids_in_files(self) -> list[str]:
         """Return the checksums of the shards that were found so far. Any thread may call it."""
-        unsure = set(self.uncompared)  # first, because the thread moves keys from here to `not_in_files`
+        # Read `uncompared` first. In the other order, a key that the thread moves meanwhile could be missed in both.
+        unsure = set(self.uncompared)
         unsure |= self.not_in_files
         return [shard.content_id for key, shard in self.shards.items() if key not in unsure]
 

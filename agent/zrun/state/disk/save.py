@@ -5,7 +5,7 @@ checkpoint changes.
 
 Each rank writes one safetensors file. Rank 0 adds the *manifest*, with the state's JSON values and the *catalog*, which
 says which rank's file holds which part of each tensor. A frozen shard may be *omitted*: only its checksum, the *content
-id*, is stored. `reached` marks a point at which a test of the recovery may kill the rank.
+id*, is stored.
 """
 
 import platform
@@ -80,7 +80,10 @@ class DiskSaver:
     def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
         self.directory = directory
         self.collect: Callable[[Consensus, StoragePath], Callable[[], None]] | None = None
-        """If some ranks cannot reach `directory`, this sends their files to rank 0; see zrun.state.first_node."""
+        """Set if some ranks cannot reach `directory`; see zrun.state.first_node.
+
+        It sends their files to rank 0, and returns a function with which rank 0 writes them.
+        """
         self.back = back
         self.doing = ""
         """A description of the current stage of the background save."""
@@ -99,7 +102,10 @@ class DiskSaver:
     def stage(
         self, state: CapturedState, copy: HostCopy | None, *, fits: bool, omitted: Mapping[int, str] | None = None
     ) -> StagedState:
-        """Copy the shards that this rank writes, if a copy `fits` in memory and `copy` does not already hold them.
+        """Prepare the shards that this rank writes, so that the background thread can read them.
+
+        If they already have a `copy` in host memory, that is used. Otherwise they are copied now, provided that a copy
+        `fits` in memory. As a last resort, the script's own tensors are written.
 
         `omitted` has the content ids of the shards that are only listed, by index.
         """
@@ -138,7 +144,7 @@ class DiskSaver:
                 staged.digests = partial(_digests_by_key, copy.digests, keys)
         except CheckpointError as error:
             staged.problem = str(error)  # reported to the other ranks in the background
-        reached("copy")
+        reached("copy")  # a test of the recovery may kill the rank at this point
         return staged
 
     def commit(self, staged: StagedState, stamp: JobIdentity, claim: FencingToken) -> tuple[StoragePath, int]:
@@ -155,13 +161,15 @@ class DiskSaver:
         failed = self.back.problems(staged.problem)
         raise_failures({rank: WriteOutcome(None, CheckpointError.code, text) for rank, text in failed.items()})
 
-        # Only rank 0 receives these.
+        # Send the metadata to rank 0. Each rank passes a list with one item, its own. The results mean something only
+        # on rank 0, where `publish` calls the two `merge_*` functions to combine what has arrived.
         parts = Parts(self.back)
         progress = staged.progress
         merge_values = collect_values(parts, [staged.values], progress.strategy)
         merge_catalog = collect_catalog(parts, [staged.listed])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
         omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted)])))
+
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
         def publish(written: list[Any]) -> list[Any]:
@@ -177,7 +185,7 @@ class DiskSaver:
                 strategy=progress.strategy,
                 saved_at=current_timestamp(),
                 files=files,
-                tensors={},
+                tensors={},  # the catalog lists them instead
                 catalog=merge_catalog(),
                 format=OMITTING_FORMAT if omitted_bytes else FORMAT,
                 omitted=Omitted(omitted_bytes, staged.model_files) if omitted_bytes else None,
@@ -187,6 +195,7 @@ class DiskSaver:
                 finite_loss=stamp.finite_loss,
                 versions={"torch": torch.__version__, "python": platform.python_version()},
             )
+
             fencing.check_claim(self.directory, claim)
             return [str(commit.publish(unfinished, manifest, self._warn)), sum(file.bytes for file in files)]
 
@@ -224,6 +233,7 @@ class DiskSaver:
         return self.back.gather_on_rank_zero(outcome.returned)
 
     def _write_own_file(self, unfinished: StoragePath, staged: StagedState) -> Any:
+        """Write this rank's file, and return the fields of its ShardFile, or None if it has no shards."""
         # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
         if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
             unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
@@ -232,7 +242,9 @@ class DiskSaver:
             file_fields = get_storage(unfinished).retry(
                 lambda: astuple(_write_shard(unfinished, self.back.rank, staged))
             )
-        if staged.problem is not None:  # set while live tensors were being written
+        # If the script's own tensors were being written, a signal handler may have interrupted the training thread's
+        # wait. That thread then sets `problem`, because the script may have changed the tensors during the write.
+        if staged.problem is not None:
             raise CheckpointError(staged.problem)
         return file_fields
 

@@ -70,7 +70,10 @@ class Family:
 
 
 def describe_shard(shard: Shard) -> ShardMetadata:
-    """Tagged with its replication. Raises CheckpointError for a dtype that cannot be stored."""
+    """Return a shard's metadata, whose tag says how the shard is replicated across the ranks.
+
+    Raises CheckpointError for a dtype that cannot be stored.
+    """
     dtype = dtype_name(shard.local.dtype, shard.name)
     return ShardMetadata(shard.name, dtype, shard.shape, shard.offsets, tuple(shard.local.shape), shard.copies.value)
 

@@ -1,10 +1,10 @@
 """Plans which rank writes each shard, so that replicas are stored once and the load is balanced. Pure.
 
-Rank 0 has compared the shards (judge.py), and has sent each rank a *verdict* on each of its own: which ranks have equal
-content, and whether that is stored once for all (Role.COMMON), per rank (Role.OWN) or not at all. Ranks with equal
-shards then all compute the same split of the writing, without a further message.
+Rank 0 has compared the shards (judge.py), and has sent each rank a *verdict* on each of that rank's shards. It says
+which ranks have equal content, and whether the shard is stored once for all (Role.COMMON), per rank (Role.OWN) or not
+at all. Ranks with equal shards then all compute the same split of the writing, without a further message.
 
-In messages, ranks are *packed* as [start, stop, step] ranges.
+In messages, ranks are *packed* as [start, stop, step] ranges, so [[0, 7, 2]] stands for the ranks 0, 2, 4 and 6.
 """
 
 import heapq
@@ -41,7 +41,14 @@ class Ranks(tuple[int, ...]):  # noqa: SLOT001 - a tuple's subclass can have no 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result for one rank, by index into its shards."""
+    """One rank's plan. Every field is indexed by the position of a shard in that rank's list of shards.
+
+    Say that ranks 0 and 1 have one shard, `bias`, with equal content, and that rank 0 is chosen to write it:
+
+                  groups        equal       writes         writers
+        rank 0    [[(0, 1)]]    [(0, 1)]    {0: "bias"}    [(0,)]
+        rank 1    [[]]          [(0, 1)]    {}             [(0,)]
+    """
 
     groups: list[list[Ranks]]
     """On the lowest rank that holds the shard, all its holders grouped by content. Empty on the others."""
@@ -67,6 +74,7 @@ def assign(
     common_shards_by_group: dict[Ranks, list[int]] = {}
     for index, (role, _, _) in enumerate(verdicts):
         if role == Role.OWN:
+            # Every rank stores its own copy, even if some other ranks have an equal one.
             writers[index] = equal[index]
             writes[index] = per_rank_name(shards[index].name, rank)
         elif role == Role.COMMON:

@@ -42,10 +42,12 @@ class GpuMemoryReader:
 
         heartbeat = self._rank.heartbeat
         if heartbeat is None or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
-            is_starting = heartbeat is not None and not heartbeat.step()  # a delay would skip the first steps
+            # Before the first step, CUDA may be initialized at any moment. A delay would then miss the first steps.
+            is_starting = heartbeat is not None and not heartbeat.step()
             self._due = now if is_starting else now + _INTERVAL_S
             return
 
+        # The step is 0 during the set-up, which does not count towards the training's age.
         if self._began is None or not heartbeat.step():
             self._began = now
         self._due = now + min(_INTERVAL_S, (now - self._began) / _READINGS_PER_AGE)

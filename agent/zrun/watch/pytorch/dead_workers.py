@@ -115,7 +115,8 @@ class DeadWorkers:
             return
         worker = min(crashed, key=lambda candidate: min(candidate.requests, default=0))
 
-        # A Session skips whole batches, and the one that it has waited for is the dead worker's.
+        # The error report normally omits the rank's current batch, which has nothing to do with the worker. It keeps it
+        # if a Session was waiting for that batch from this worker, so that the batch can be skipped later.
         keeps_batch = self._rank.names_batches and worker.is_awaited
         worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
         indices = [index for request in worker.requests.values() for index in request]

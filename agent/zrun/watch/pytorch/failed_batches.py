@@ -90,6 +90,7 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
     if isinstance(error, StopIteration) or record.is_stream:
         return
 
+    # If the batch has raised as a whole, sample_hooks.py has stored its indices on the error.
     indices = samples.batch_of(error)
     worker_options = {}
     if samples.is_from_unhooked_worker(error):

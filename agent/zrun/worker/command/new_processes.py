@@ -1,7 +1,8 @@
 """Examines each process that a rank's script starts, and has it load zrun's hooks if it may launch or become a rank.
 
-For `subprocess.run(["torchrun", ...])`, zrun adds variables with which torchrun runs zrun's `sitecustomize`. If the
-job's size leaves no room for a launcher, the call raises instead, since each rank would start a whole training.
+Say that the script calls `subprocess.run(["torchrun", ...])`. zrun adds environment variables with which torchrun runs
+zrun's `sitecustomize`, so that zrun can take that launch over. But if the script is an ordinary rank among several,
+each rank would start a whole training, so the call raises instead.
 """
 
 import os
@@ -21,7 +22,11 @@ from zrun.worker.startup import own_group
 
 
 class NewProcesses:
-    """`command` and the `folder` that its processes share are both None if the job has no room for a launcher."""
+    """Listens to Python's audit events for new processes.
+
+    `command` describes the user's command whose launches zrun takes over, and `folder` is where that command's
+    processes exchange files. Both are None in an ordinary rank, which must not start a launcher.
+    """
 
     def __init__(self, rank: RankContext, command: CommandDescription | None, folder: CommandFolder | None) -> None:
         self._rank = rank
@@ -41,6 +46,7 @@ class NewProcesses:
             words = [os.fsdecode(word) for word in command]
         except TypeError:
             return  # the call raises its own error
+        # Once the script has a process group, a Session or a completed step, its children are taken for mere helpers.
         if trains_itself(self._rank):
             return
 
@@ -90,6 +96,8 @@ def _is_dispatch(words: list[str]) -> bool:
     For example, `tool train config.yaml` may start `python .../site-packages/tool/train.py config.yaml`.
     The file must be in the package of the tool's entry point, and be named like the subcommand or get its arguments.
     """
+    # An installed tool's entry script does `from tool.cli import main`. So the functions in `__main__` lead to the
+    # tool's package, and `roots` has its folders.
     main_globals = vars(sys.modules["__main__"]).values()
     packages = {str(getattr(value, "__module__", "")).partition(".")[0] for value in main_globals if callable(value)}
     roots = [root for name in packages for root in getattr(sys.modules.get(name), "__path__", ())]
@@ -104,6 +112,7 @@ def _is_dispatch(words: list[str]) -> bool:
 
 def _may_become_rank(words: list[str]) -> bool:
     """Whether the command starts Python, in a job that takes in the processes that join a process group."""
+    # This variable is set only in such a job. It names the file with which a process registers as a rank.
     if not env.get(env.INVITATION) or not words:
         return False
     program = words[0]  # it may also be a line for the shell

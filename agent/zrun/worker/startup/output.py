@@ -11,6 +11,7 @@ from zrun.core.host.private_files import open_append
 from zrun.formats.logs.spools import inlet_path, spool_path
 
 _IONBF: Final = 2
+"""The mode of C's `setvbuf` that turns buffering off."""
 
 
 def reopen(folder: Path, rank: int) -> None:
@@ -43,7 +44,8 @@ def unbuffer() -> None:
         pass  # this libc has no `stdout` symbol
 
     for descriptor, layer in ((1, sys.__stdout__), (2, sys.__stderr__)):
-        if type(layer) is io.TextIOWrapper:  # it remembers whether its previous file was seekable
+        # A TextIOWrapper remembers whether its previous file was seekable, so initialize it again, in place.
+        if type(layer) is io.TextIOWrapper:
             raw = io.FileIO(descriptor, "w", closefd=False)
             raw.name = layer.name
             io.TextIOWrapper.__init__(layer, raw, layer.encoding, layer.errors, "\n", write_through=True)

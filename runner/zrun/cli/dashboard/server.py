@@ -148,5 +148,6 @@ class _JobQuery:
         target = await asyncio.to_thread(self._catalog.find, job)
         resource = "".join(f"/{part}" for part in parts)
         source = await asyncio.to_thread(self._catalog.query, target, resource, dict(request.query_params))
+        # An archived run serves the request itself. Otherwise `source` is already the answer.
         app: ASGIApp = source.app if isinstance(source, ArchivedRun) else JSONResponse(source)
         await app(scope, receive, send)

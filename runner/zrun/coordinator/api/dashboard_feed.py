@@ -1,8 +1,7 @@
 """Builds the dashboard's data from job state and the latest node reports, without unpacking every rank's row.
 
 A *row* is one rank's heartbeat in packed form, and a *block* (`NodeRows`) has all rows of one node. They come from the
-node's entry in the cluster's table. There, `job()` is the latest report on a job, `last()` the latest that still had
-rows, and `came` the time at which the node last reported.
+node's reports, which the coordinator keeps in that node's entry of the cluster's table.
 """
 
 import json
@@ -65,6 +64,7 @@ class DashboardFeed:
         }
 
     def ranks(self, job: JobRecord, first: int, count: int) -> list[PlacedRank]:
+        """Unpack the rows of `count` ranks, beginning with rank `first`."""
         return rank_rows(job.state, self._collect_reports(job), first, count)
 
     def nodes(self, job: JobRecord) -> list[JobNode]:
@@ -78,14 +78,14 @@ class DashboardFeed:
         return job_nodes
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
-        """Gather what the nodes of the latest attempt report. `copies` has the step and size of each one's snapshot."""
+        """Gather what the nodes of the latest attempt report."""
         assigned = job.state.current.nodes if job.state.current is not None else ()
         table = self._cluster.table.nodes
         node_entries = [table[name] for name in assigned if name in table]
         latest_reports = [node_entry.job(job.id) for node_entry in node_entries]
-        # Once the ranks have gone, only an earlier report still describes them.
+        # Once the ranks have gone, the latest report has no rows. `last` returns the last one that had any.
         reports_with_rows = [node_entry.last(job.id) for node_entry in node_entries]
-        copies = [
+        snapshots = [
             (report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest_reports
         ]
 
@@ -97,16 +97,18 @@ class DashboardFeed:
             ),
             warnings=[text for report in latest_reports if report for text in report.warnings],
             left_behind=[text for report in latest_reports if report for text in report.left_behind],
-            copies=copies if len(copies) == len(assigned) else (),
+            # A snapshot needs every node's part, so show none while a node is missing from the table.
+            copies=snapshots if len(snapshots) == len(assigned) else (),
             missing_mirrors=[report.missing_mirror for report in latest_reports if report],
             mirrored_step=min((report.mirrored_step if report else 0 for report in latest_reports), default=0),
             saves=job.series.saves.seconds,
+            # This looks up on demand where a node's stalled ranks stand.
             standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
             standstill=job.views.standstill.latest,
         )
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:
-        """Return a node's rows for the latest attempt, or the last known rows if the job has ended."""
+        """Return a node's rows for the latest attempt, or its last known rows if no new ones can be expected."""
         node_entry = self._cluster.table.nodes.get(name)
         attempt = job.state.attempt
         planned = _planned_ranks(job, name)

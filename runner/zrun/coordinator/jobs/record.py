@@ -190,6 +190,7 @@ class JobRecord:
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
             self.clock_from = math.inf
         if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
+            # This restarts a running clock. One that has not started stays infinite.
             self.clock_from = max(self.clock_from, parse_timestamp(entry.wall))
 
         previous_attempt = self.state.attempt

@@ -4,11 +4,7 @@ Ending a mere pause loses work, and waiting for a real hang loses time. An idle 
 a restart would cost (`idle_patience_s`). One that shows work, or has stalled at that place before, gets the collective
 timeout (`full_patience_s`). job/recovery/faults.py chooses between the two, and sets the timer.
 
-By default, an idle suspect gets at least 30 s, or 10 minutes if it is in the `own_code` of a script without Session.
-The minimum grows to three times the longest pause from which the job has recovered.
-
-The branches for a policy before V2 replay the journals of zrun 0.1.0. That release ignored the cost of a restart,
-dropped the 30 s after two pauses, and gave a working suspect a fixed 10 minutes.
+The branches for a policy before V2 exist only to replay the journals of zrun 0.1.0.
 """
 
 from __future__ import annotations
@@ -37,7 +33,12 @@ _V1_REPEATED_S: Final = 120.0
 
 
 def patience_s(job: Job, *, own_code: bool = False) -> float:
-    """Return `watchdog.patience` if set, or else the least patience, which grows with the pauses seen so far."""
+    """Return `watchdog.patience` if the user has set it, or else the minimum patience.
+
+    The minimum is 30 s, or three times the longest pause from which the job has recovered if that is more. `own_code`
+    raises the 30 s to 10 minutes. It means that the script has no Session, and stalls in its own code rather than in a
+    collective or on a device.
+    """
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     learned = 3.0 * job.longest_pause_s
@@ -67,8 +68,8 @@ def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
 def full_patience_s(job: Job, event: Suspected) -> float:
     """Return the patience for a suspect that works or has stalled here before.
 
-    If other ranks wait for it, the hang detector reports the collective timeout first. If none do, a short timeout of
-    the script's is no reason to end it.
+    This is `watchdog.collective` if set, or else the script's collective timeout, but at least 10 minutes. A shorter
+    timeout in the script matters only if other ranks wait for the suspect, and the hang detector reports that itself.
     """
     if job.policy < Policy.V2:
         return NCCL_TIMEOUT_S

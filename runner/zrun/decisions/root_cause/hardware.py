@@ -36,7 +36,7 @@ def is_hardware_symptom(verdict: Verdict) -> bool:
     """Return whether bad hardware could plausibly cause this. The script's own exceptions do not qualify."""
     failure = verdict.failure
     if failure is not None and failure.growth is not None:
-        return False
+        return False  # a measured leak already explains the failure
     if verdict.fault is not FaultClass.CRASH or failure is None:
         return verdict.fault is FaultClass.HANG
     return failure.code in _SYMPTOM_CODES or failure.signal in _SYMPTOM_SIGNALS or weigh(failure) is Weight.ECHO
@@ -50,6 +50,7 @@ def names_culprit(verdict: Verdict) -> bool:
 def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:
     """Return a hardware verdict that keeps the original one as its symptom."""
     if node != verdict.node:
+        # The ranks that the verdict has named were only victims of that other node.
         verdict = replace(verdict, node=node, rank=None, failure=None, alike=())
     return replace(
         verdict,

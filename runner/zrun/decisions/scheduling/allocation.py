@@ -19,7 +19,7 @@ MAX_REASONS: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class ResourceRequest:
-    """A job's resource request. The job keeps the nodes in `settled` as long as it may have live processes there."""
+    """What a job needs, and which nodes it has already."""
 
     job: str
     need: Resources
@@ -30,6 +30,7 @@ class ResourceRequest:
     hungry: bool
     """The job has no active attempt and is waiting for nodes."""
     settled: Mapping[str, Devices] = field(default_factory=dict)
+    """The nodes that the job occupies. It keeps them as long as it may have live processes there."""
     offered: Mapping[str, Devices] = field(default_factory=dict)
     """Unused nodes from the previous offer, which the job keeps unless an earlier job needs them."""
     spares: int = 0
@@ -223,6 +224,7 @@ class _Reservation:
         return f"reserved for {self._claim.job}, which was submitted first" if trial.lacks(self._claim.need) else ""
 
     def record_allocation(self, claim: ResourceRequest, node: str) -> None:
+        """Deduct what a later job has just been given on `node`."""
         if claim.job != self._claim.job and node in self._left:
             self._left[node].take(claim.job, claim.need)
             if self._left[node].lacks(self._claim.need):

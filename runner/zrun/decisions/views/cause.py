@@ -1,10 +1,9 @@
-"""Words a fault for the verdict: one plain sentence, and the reasons that add to it. Neither has ids or counters.
+"""Words the cause of a fault for a job's final report, as one plain sentence and a list of supporting reasons.
 
 An example is `rank 2 hung in the data loader, while others waited in all_reduce`. If no sentence here fits, the
-incident's headline is used.
+incident's headline is used. Ids and counters are removed from the text.
 
-`gather` (advice/evidence.py) says what went wrong and in which phase. `verdict.alike` has the ranks that share the root
-cause, and `verdict.paths` is set if the ranks have run different code. `stall` is the hang detector's suspicion.
+In this file, `verdict` is an incident's root cause.
 """
 
 import re
@@ -42,22 +41,24 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     verdict = incident.verdict
     if verdict is None or incident.suspicion:
         return "", []
-    if verdict.paths:
+    if verdict.paths:  # the ranks have taken different paths through the script
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
 
+    # The evidence says what went wrong (`cause`), and in which phase of the job (`when`).
     evidence = gather(job, incident, verdict)
     failure = verdict.failure
     attempt = job.find_attempt(incident.attempt)
     on_nodes = ""
     if nodes and attempt is not None and len(attempt.nodes) > 1:
         on_nodes = f" on node{'s' if len(nodes) > 1 else ''} {format_list(nodes, 4)}"
-    who = f"{format_ranks(verdict.alike)}{on_nodes}"
+    who = f"{format_ranks(verdict.alike)}{on_nodes}"  # all ranks that share the root cause
 
     reasons = [reason for reason in verdict.because if not restates_cause(reason)]
     sentence = None
     if failure is not None and verdict.rank is not None and evidence.cause in _EXHAUSTED:
         sentence = _describe_exhaustion(who, failure, evidence)
-        if not failure.exception:  # the symptom was a kill
+        # Without an exception, the reason "the symptom was: ..." would only say that the rank has died.
+        if not failure.exception:
             reasons = [reason for reason in reasons if not reason.startswith(SYMPTOM)]
     elif verdict.fault is FaultClass.HANG:
         sentence = _describe_hang(who, incident, verdict, evidence)
@@ -73,7 +74,7 @@ def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
     """List the groups of ranks, and the first error that says more than that a peer is gone."""
     reasons = list_paths(verdict.paths)
     for failure in incident.failures:
-        # A weight below ECHO is that of an error of the rank's own.
+        # Failures of the weight ECHO or more are secondary: the rank has lost a peer, or zrun has ended it.
         if failure.exception and weigh(failure) < Weight.ECHO:
             return [*reasons, truncate_line(f"rank {failure.rank} raised {failure.describe()}")]
         if failure.noticed and not failure.exception:  # a caught error may have sent the rank on its other path
@@ -87,7 +88,8 @@ def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
     # `growth` is a leak that was measured before the failure.
     if failure.growth is not None:
         return f"{text}; likely cause: {_without_ids(failure.growth.history())}"
-    # The error's text adds nothing after a kill, or if it is torch's message with the GPU's memory figures.
+    # A killed rank has no error to quote. torch's out-of-memory message, recognized by its figures, would only repeat
+    # the sentence at length.
     is_error_redundant = not failure.exception or parse_figures(failure.message or "") is not None
     return text if is_error_redundant else f"{text}: {failure.describe()}"
 
@@ -108,9 +110,10 @@ def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | Non
 
 def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
     """Return the sentence for a hang, or None if the incident's headline has to do."""
-    stall = incident.suspected
+    stall = incident.suspected  # what the hang detector has seen, if anything
     failure = verdict.failure
     if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
+        # `words["timeout"]` is " of " and the duration, or "" if that is unknown.
         timeout = f"the script's collective timeout{evidence.words['timeout']}"
         if failure is not None and has_timed_out(failure):
             return f"{who} waited for other ranks until {timeout}"

@@ -6,6 +6,8 @@ zrun.formats.checkpoint.probe ACTION URL [ARGS]`, with these actions:
     leave NAME: write a marker and remove older ones.
     seen NAME SECONDS: wait for a marker to appear.
 
+The first node leaves a marker and the others wait for it, which shows that all nodes see the same store.
+
 The output is one JSON line with the keys {"error", "hint"}, {"made"} or {"seen"}.
 """
 

@@ -1,10 +1,11 @@
-"""Finds the parts of a word or a variable that may differ the next time, by looking at the clock and the files.
+"""Finds the parts of a command's arguments and variables that may differ when the same training is launched again.
 
 A script may pass `--port 29617 --config /tmp/tmp.x8Qz` today, and other values tomorrow, for the same training. A
 Reader gives each value a *shape*, in which such parts are placeholders like `<port>` and `<temporary>`. For a temporary
 file, it adds a digest of the content. values.py compares shapes and contents.
 
-A value is a *place* if results may be stored under it, so that another text would lead to other results. For example:
+A value is a *place* if the script may store its results under that name. With another name, it might not find them
+again, even if the shapes are equal. For example:
 
     value                                   shape             content          place
     --lr=0.1                                unchanged         -                no
@@ -86,7 +87,8 @@ class Reader:
     def value(self, text: str, name: str, *, by_command: bool) -> Value:
         """Read the value of the option or variable `name`.
 
-        With `by_command`, the command has chosen the value while it ran, so it may have written a file of that name.
+        `by_command` is False for the user's own command. It is True for a value that this command has chosen while it
+        ran, as when a shell script calls torchrun. That script may have just written the file that the value names.
         """
         # In `--config=a.yaml`, only `a.yaml` can be a path. Without an `=`, `last` is the whole text.
         head, equals, last = _without_repeated_entries(text, name).rpartition("=")
@@ -108,10 +110,13 @@ class Reader:
         return moments.mask_dates(text, self._earliest, self._latest) != text
 
     def _as_file(self, text: str, *, by_command: bool) -> Value | None:
-        """Return the value if it is identified by its content: it is temporary, or the command has written it."""
+        """Return the Value of a path that is temporary, or that the command has written. Otherwise return None.
+
+        Such a path is identified by its content rather than by its name.
+        """
         path = self._workdir / text
         if text.startswith(_DESCRIPTORS):
-            # Only a reader could tell what a pipe will deliver, so it equals no other.
+            # Reading a pipe would take its data from the script. So it gets a random content, which equals no other.
             content = contents.of_file(path, self._without_ports) if path.is_file() else uuid.uuid4().hex
             return Value(text, _TEMPORARY, content, is_written=True)
 
@@ -170,7 +175,10 @@ class Reader:
         return False
 
     def _without_ports(self, text: str) -> str:
-        """Mask ports, and the addresses at which the job meets. `shard:5000` and another machine's server stay."""
+        """Mask ports and rendezvous addresses: `tcp://HOST:PORT`, and `HOST:PORT` for one of the job's machines.
+
+        Other text of that form stays, such as `shard:5000` or the address of another server.
+        """
 
         def mask(address: re.Match[str]) -> str:
             return "<address>" if address["scheme"] or self._is_machine(address["host"].strip("[]")) else address[0]

@@ -3,12 +3,18 @@
 Many scripts refuse to start if their output folder exists, which it does after a restart. zrun then *sets the folder
 aside*: it renames it for the next attempt's set-up, and moves its files back before the training.
 
-Each attempt has a *stage*: PLAIN at first, SUSPECTED after a failure that may be chance, ASIDE while the folders are
-renamed, and SPENT once that has not helped. A failed attempt proposes the next stage in the *ledger*, the job's log of
-saves. It may end with a *refusal*, an error after which zrun restarts the job without using up a restart.
+Each attempt has a *stage*:
 
-The tasks of srun have run their set-up once before their job's first attempt. What that *first start* has left counts
-as earlier output too, and may include single files.
+    PLAIN       nothing is renamed
+    SUSPECTED   nothing is renamed yet, because the set-up's failure may have been chance
+    ASIDE       the folders are renamed
+    SPENT       the rename has not helped, and the folders are back in place
+
+A failed attempt proposes the next stage in the *ledger*, a log of the script's saves that later attempts read. It may
+end with a *refusal*, an error after which zrun restarts the job without using up a restart.
+
+Under srun, even attempt 1 can meet earlier output. Each task runs its script up to the first process group, and zrun
+then starts it again as a rank. The files and folders of that *first start* are treated in the same way.
 """
 
 import os
@@ -41,15 +47,18 @@ from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 
 _MAX_CREATED: Final = 1000
-"""The most new paths that a process records. As many again are recorded outside the folders that it has created."""
+"""Limits the new paths that one process records in the ledger."""
 
 
 class EarlierOutput:
     """Records the folders that the script creates, and carries out what retries.py decides.
 
-    An attempt calls `recover` and `set_aside` before the script, `set_up_passed` before anything looks for a
-    checkpoint to resume from, and `script_ended`. A script that zrun has given a checkpoint gets the path that it has
-    meanwhile. The tracker calls every method under its guard, with its file events paused.
+    Each attempt calls `recover` and `set_aside` before the script, `set_up_passed` before anything looks for a
+    checkpoint to resume from, and finally `script_ended`. The callers catch unexpected errors, and do not count the
+    file operations of these methods as the script's.
+
+    `entries` are the ledger's entries from earlier attempts, and `checkpoints` the files of their checkpoints. The
+    `handover` passes the newest checkpoint to the script, as through a `--resume` option.
     """
 
     def __init__(
@@ -111,6 +120,7 @@ class EarlierOutput:
                     raise UnreadableError(problem) from None
                 self._rank.warn(problem)
 
+        # The failed attempt has recorded the checkpoint that it got. Pass the same one, under its temporary path.
         checkpoint = next(filter(None, (entry["checkpoint"] for entry in self._examiner.previous_failures)), None)
         if self.is_aside and checkpoint is not None:
             self._handover.newest = Checkpoint(**_with_paths(checkpoint, self.locate))
@@ -131,6 +141,8 @@ class EarlierOutput:
                 self.locate(event.path).rename(event.path)  # the log continues
 
     def _record_created(self, path: Path) -> None:
+        """Record a path that the script is about to create, since zrun may rename only the job's own output."""
+        # Paths inside a recorded folder reach their limit first, which leaves room for further top-level folders.
         limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
         is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
         if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
@@ -149,10 +161,14 @@ class EarlierOutput:
         self._places = {}
         for folder, place in places.items():
             self._put_back(place, folder, yields=lambda path: path not in self._checkpoints)
-            vars(self._handover).pop("newest", None)  # it is cached, and its files have moved
+            # `newest` is a cached property. Have it computed again, because the checkpoint's files have moved.
+            vars(self._handover).pop("newest", None)
 
     def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
-        """Move the files at `place` back. `yields` says whether one gives way to a new file of the same name."""
+        """Move the files at `place` back to `folder`.
+
+        Where the set-up has made a file of the same name, `yields(path)` says whether the old file gives way to it.
+        """
         try:
             if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, yields)):
                 self._rank.report_change(message)
@@ -165,7 +181,11 @@ class EarlierOutput:
     # When the attempt has failed
 
     def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
-        """The script trains without reading `ignored`. Return the error to raise if the rename may be the reason."""
+        """Handle a script that has begun to train without reading its checkpoint, `ignored`.
+
+        If the rename may have hidden the checkpoint, return a refusal, so that the next attempt has it in place. An
+        *export* lacks the optimizer's state, so the script would not have resumed from it anyway.
+        """
         if not any(map(ignored.is_relative_to, self._state.folders)) or self._examiner.has_only_exports():
             return None
         self._propose(RetryState(RetryStage.SPENT))
@@ -187,13 +207,15 @@ class EarlierOutput:
             return self._refusal
         # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
         if not (self._examiner.has_passed_before or first_start.may_have_caused(error, self._ledger)):
-            if self.is_aside:  # the tasks have done their work without a step
+            if self.is_aside:  # the script has got past its set-up, and has ended without taking a step
                 self.set_up_passed()
             return None
+        # A stop request, a lack of memory or an outside fault has nothing to do with the output folder.
         if not self._examiner.has_failed_by_itself(error):
             return None
 
         succeeded = error is None or not report.exit_code_of(error)
+        # The set-up has passed after all if the script's child processes have trained, or if no training was left.
         if progress.workers_have_stepped() or (succeeded and self._examiner.had_nothing_to_do(progress)):
             self.set_up_passed()
             return None
@@ -208,15 +230,18 @@ class EarlierOutput:
     def _plan_next_attempt(
         self, error: BaseException | None, progress: ScriptProgress, *, succeeded: bool
     ) -> RetryState:
-        """Propose and return its state. Warn if only the script's checkpoint keeps zrun from renaming a folder."""
+        """Decide the next attempt's state, record it in the ledger, and return it."""
         is_exit = succeeded or (error is not None and report.is_own_exit(error))
         failure = self._examiner.describe(error, progress, is_exit=is_exit, is_aside=self.is_aside)
         if not self._examiner.has_passed_before and self._state.stage is RetryStage.PLAIN:
-            # The job has had no fault, so skip the plain retry, which would use up a restart.
+            # The first start under srun has left the output. Skip the retry without a rename, which would use up a
+            # restart of a job that has had no fault.
             self._state = RetryState(RetryStage.SUSPECTED)
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
+        # A folder is not renamed if that would hide the script's checkpoint. Say so if the folder is a plausible cause:
+        # the error names it, or is a FileExistsError, or the script has chosen to exit.
         may_refuse_folder = failure.named or failure.says_exists or failure.is_exit
         if failure.would_start_over and may_refuse_folder:
             self._rank.warn(
@@ -248,12 +273,14 @@ class EarlierOutput:
 
 
 def _with_paths(checkpoint: dict[str, Any], change: Callable[[Path], Path]) -> dict[str, Any]:
+    """Return the fields of a Checkpoint, with `change` applied to each of its paths."""
     return checkpoint | {
         key: str(change(Path(checkpoint[key]))) for key in ("path", "folder", "file") if checkpoint[key]
     }
 
 
 def _rebased(path: Path, roots: dict[Path, Path]) -> Path:
+    """Replace the start of a path: with `roots` of {a: b}, a/log.txt becomes b/log.txt. Other paths are unchanged."""
     return next((new / path.relative_to(old) for old, new in roots.items() if path.is_relative_to(old)), path)
 
 

@@ -36,6 +36,7 @@ class Archives:
         self._thread = threading.local()
 
     def on_event(self, event: FileEvent) -> None:
+        # Only a call of `open` has flags. A write by native code has none, and gives the script no stream.
         if event.operation is Operation.WRITE and event.flags:
             self._thread.last = Archive(event.path, self._training.step)
 

@@ -52,6 +52,7 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
         console.put(console.clean(text))
     decision = without_cause(detail["decision"], detail["headline"])
     resolution = without_cause(detail["resolution"] or "", detail["headline"])
+    # The resolution may end by repeating the decision, which has a line of its own.
     resolution = resolution.removesuffix(decision).rstrip(": ")
     for label, text in (("decided", decision), ("then", resolution), ("cost", itemize_cost(detail["cost"]))):
         if text:

@@ -1,13 +1,13 @@
-"""Keeps a job with a range of nodes at the size on which its saved work loads.
+"""Keeps an elastic job from changing its number of nodes when it could not resume on another number.
 
-zrun's own state loads on any number of ranks, but a script's checkpoint may not. The job leaves the size of such a
-checkpoint only if zrun's state is recent enough to stand in for it. The ranks choose their source by the same rule.
+zrun's own state loads on any number of ranks. Two things can still tie a job to its size:
 
-A stream that each rank reads for itself has no position on another number of ranks, so its job keeps its size too.
+- The script's checkpoint may load only on the number of ranks that saved it. That does not matter if zrun's state is
+  recent enough to be used instead.
+- Each rank may read its own stream of data, whose position means nothing on another number of ranks.
 
 For example, a job for 2 to 4 nodes of 8 ranks has only a checkpoint that loads on 32 ranks. After losing a node, it
-waits for a fourth instead of shrinking. The ranks report such a number as `save.ranks` for a checkpoint, and as
-`protection.ranks` for a stream. 0 means that any number will do.
+waits for a fourth instead of shrinking.
 """
 
 from msgspec import structs
@@ -29,12 +29,13 @@ def _nodes_for_stream(job: Job) -> int | None:
     spec = job.spec
     if spec is None or spec.nodes_min >= spec.nodes_max or spec.checkpoint.resume == "never":
         return None
+    # The ranks report in `protection.ranks` how many ranks their streams need, or 0 if any number will do.
     last_reporting = next((attempt for attempt in reversed(job.attempts) if attempt.protection is not None), None)
     if last_reporting is None or last_reporting.protection is None or not last_reporting.protection.ranks:
         return None
 
     node_count = _count_nodes(spec, last_reporting, last_reporting.protection.ranks)
-    # `--fresh` discards what the attempts before this launch have left.
+    # `--fresh` discards what the attempts before this launch have left. `launched_after` is the last of those.
     is_discarded = job.fresh and last_reporting.number <= job.launched_after
     # Without any save, the streams begin anew, which works at every size.
     has_position = job.script_save is not None or _find_state_step(job, node_count) > 0
@@ -47,8 +48,10 @@ def _nodes_for_checkpoint(job: Job) -> int | None:
     """Return the number of nodes on which the script's checkpoint loads, or None if the job can do without it."""
     spec = job.spec
     saved = job.script_save
+    # `save.ranks` is the number of ranks that the checkpoint needs, or 0 if any number will do.
     if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:
         return None
+    # The checkpoint will not be loaded if the job is to roll back to a chosen step, or was since launched `--fresh`.
     is_discarded = job.rollback_step is not None or (job.fresh and saved.attempt <= job.launched_after)
     # IGNORED means that the last restart has trained from the beginning despite this checkpoint.
     if is_discarded or spec.checkpoint.resume == "never" or use_of_script_save(job, saved) is Use.IGNORED:
@@ -91,14 +94,13 @@ def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
 
 
 def _find_state_step(job: Job, nodes: int) -> int:
-    """Return the step of zrun's newest state, or 0.
-
-    Only the ranks find out whether a state is whole: a snapshot may lack the part of a lost node. So no state counts
-    after an attempt of another size than `nodes` has failed to resume.
-    """
+    """Return the step of zrun's newest usable state, or 0. `nodes` is the size at which the job has saved."""
     attempt = job.current
     if attempt is None or attempt.state_refused:
-        return 0
+        return 0  # `state_refused` means that the ranks will restore none of the states saved so far
+
+    # Only the ranks find out whether a state is whole: a snapshot may lack the part of a lost node. So if this launch
+    # has tried another size, and failed before its first step without losing a node, the state counts as unusable.
     fault = job.incidents[attempt.incident - 1].fault if attempt.incident else None
     has_failed_to_resume = fault not in {None, FaultClass.NODE} and not attempt.first_step
     if has_failed_to_resume and len(attempt.assignments) != nodes and attempt.number > job.launched_after:
