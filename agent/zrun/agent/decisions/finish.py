@@ -35,31 +35,42 @@ WINDOW_S: Final = 5.0
 """How long the other ranks get to end too, after one has exited with code 0."""
 SLACK_S: Final = 0.25
 """Peers notice an unannounced exit up to this long before the agent does."""
+EVIDENCE_S: Final = 4.0
+"""How long the kill of a lingering process waits for its stacks."""
+LEAVING_S: Final = 0.3
+"""Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
+IDLE_CLEANUP_S: Final = 1.5
+"""How long a rank that has raised may be idle before its kill. The agent needs less than this to see work."""
+LONGEST_CLEANUP_S: Final = 10.0
+LONGEST_SAVE_S: Final = 300.0
+"""How long the kill after a fault waits for a healthy rank to finish the script's own save."""
+_SILENT_SAVE_S: Final = 10.0
+"""A saving rank may hold the GIL, and so miss heartbeats, for this long."""
+ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 
 
 # --- when each case is due
 
 
-def was_needed(left: WorkerRecord, workers: list[WorkerRecord], failures: list[Failure]) -> bool:
-    """Whether `left` exited with code 0 and another rank failed soon afterwards, or later from losing a peer.
+def was_needed(ended: WorkerRecord, workers: list[WorkerRecord], failures: list[Failure]) -> bool:
+    """Whether `ended` exited with code 0 and another rank failed soon afterwards, or later from losing a peer.
 
     For a prompt failure, root cause analysis decides later whether it was secondary.
     """
-    exited_unix = left.left_unix
-    if (
-        exited_unix is None
-        or left.signalled_unix is not None
-        or Flag.STOPPED_SAFE in left.flags
-        or _all_steps_done(workers)
-    ):
+    exited_unix = ended.left_unix
+    if exited_unix is None:  # it is still running, or has failed
         return False
-    # `over_unix` is set if the rank has announced the end of its script itself, so that `at` is exact. Below, rank -1
-    # stands for the node, and an ECHO is an error that only reports a lost peer.
-    slack = SLACK_S if left.over_unix is None else 0.0
+    was_told_to_end = ended.signalled_unix is not None or Flag.STOPPED_SAFE in ended.flags
+    if was_told_to_end or _all_steps_done(workers):
+        return False
+
+    has_announced_exit = ended.over_unix is not None
+    earliest_unix = exited_unix if has_announced_exit else exited_unix - SLACK_S
+    # Rank -1 stands for the node itself. An ECHO is an error that only reports a lost peer.
     return any(
-        failure.rank not in (-1, left.rank)
+        failure.rank not in (-1, ended.rank)
         and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}
-        and exited_unix - slack <= failure.at
+        and earliest_unix <= failure.at
         and (failure.at <= exited_unix + WINDOW_S or weigh(failure) is Weight.ECHO)
         for failure in failures
     )
@@ -75,7 +86,7 @@ def _all_steps_done(workers: list[WorkerRecord]) -> bool:
 def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) -> float:
     """Return when the exit of `ended` counts as premature, or infinity if no other rank needs it.
 
-    If another rank evidently needs it, that is after the short WINDOW_S. In doubt, the ranks that are still `alive` get
+    The wait is only WINDOW_S if another rank evidently needs this one. In doubt, the ranks that are still `alive` get
     `exit_s` to end too.
     """
     assert ended.ended_at is not None
@@ -108,20 +119,6 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
         last_step = max(ended.heartbeat.completed + lead, ended.heartbeat.step)
     others_went_on = any(heartbeat.step > last_step for heartbeat in heartbeats)
     return ended.ended_at + (WINDOW_S if others_went_on else exit_s)
-
-
-EVIDENCE_S: Final = 4.0
-"""How long the kill of a lingering process waits for its stacks."""
-LEAVING_S: Final = 0.3
-"""Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
-IDLE_CLEANUP_S: Final = 1.5
-"""How long a rank that has raised may be idle before its kill. The agent needs less than this to see work."""
-LONGEST_CLEANUP_S: Final = 10.0
-LONGEST_SAVE_S: Final = 300.0
-"""How long the kill after a fault waits for a healthy rank to finish the script's own save."""
-_SILENT_SAVE_S: Final = 10.0
-"""A saving rank may hold the GIL, and so miss heartbeats, for this long."""
-ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
 
 
 def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
@@ -313,18 +310,24 @@ def drive_end_of_ranks(state: NodeState) -> None:
     kill_at = linger_at(state)
     if kill_at is not None and state.now >= kill_at:
         _end_lingering(state)
-    elif kill_at is not None and not record.linger_dump_requested and state.now >= kill_at - state.exit_s + EXIT_S:
-        # The ranks have been idle for the default timeout, EXIT_S, but this job waits longer.
-        record.warn(
-            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
-            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
-        )
+    elif kill_at is not None and not record.linger_dump_requested:
+        _warn_of_lingering(state, idle_since=kill_at - state.exit_s)
 
     # `swept` is set once the kill and the cleanup have finished.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
         state.kill("all ranks have ended")
     if state.doing in ACTIVE_STATES and record.all_ended and record.swept:
         state.transition(Doing.FINISHED)
+
+
+def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
+    """If the job waits longer for idle ranks than the default, EXIT_S, explain the wait once that time has passed."""
+    record = state.record
+    if state.now >= idle_since + EXIT_S:
+        record.warn(
+            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
+            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+        )
 
 
 def _end_lingering(state: NodeState) -> None:

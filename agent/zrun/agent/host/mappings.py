@@ -59,8 +59,10 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
     window = _WINDOW_PAGES * mmap.PAGESIZE
     ranges = [(int(start, 16), int(end, 16)) for start, end in _PRIVATE.findall(maps)]
     windows = sum(end - start for start, end in ranges) // window
-    # Fixed addresses keep the estimate steady. An odd multiple avoids always hitting the start of aligned arenas.
-    stride = window * (1 << (windows // _WINDOWS).bit_length() | 1)
+    # The stride is a power of two, so the same addresses are sampled while the process grows, until its size doubles.
+    # It is then made odd, so that the samples do not always hit the start of the allocator's aligned arenas.
+    power_of_two = 1 << (windows // _WINDOWS).bit_length()
+    stride = window * (power_of_two | 1)
 
     flags = bytearray()
     try:

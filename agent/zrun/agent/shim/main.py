@@ -140,7 +140,7 @@ class Shim:
         """Why the agent counts as gone, or "" while it does not."""
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
-        self._outlive = False
+        self._outlives_ranks = False
         """Whether to stay and keep the snapshots after killing a stalled agent's ranks. A "lease" request sets it."""
         self._awaits_acknowledgement = False
         """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
@@ -204,7 +204,7 @@ class Shim:
             if key.fileobj is self._control:
                 self._read_control()
             elif key.fileobj == self._keepalives:
-                self._read_beats()
+                self._read_keepalives()
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
 
@@ -235,7 +235,7 @@ class Shim:
             return
 
         why = f"the agent was unresponsive for {exceeded_s:g} s"
-        if self._outlive and self._process_tree is not None:
+        if self._outlives_ranks and self._process_tree is not None:
             self._awaits_acknowledgement = True
             self._renewer = None
             self._report_kill(why, exceeded_s)
@@ -297,7 +297,7 @@ class Shim:
         for line in lines:
             self._handle(json.loads(line))
 
-    def _read_beats(self) -> None:
+    def _read_keepalives(self) -> None:
         if not os.read(self._keepalives, 4096):
             self._agent_gone = "the agent is gone"
         self._last_message_at = self._clock.time
@@ -309,7 +309,7 @@ class Shim:
             case "spawn":
                 self._spawn(request)
             case "standby" if self._standbys is not None:
-                self._uses_temp(request)
+                self._register_tmpdir(request)
                 self._standbys.spawn(request, self._ranks_stdin)
             case "drop-standbys" if self._standbys is not None:
                 self._standbys.drop()
@@ -335,7 +335,7 @@ class Shim:
 
             case "lease":
                 self._lease_s = float(request["lease_s"])
-                self._outlive = request.get("outlive", False)
+                self._outlives_ranks = request.get("outlive", False)
                 if self._awaits_acknowledgement:  # the agent acknowledges the kill, so the lease of those ranks is void
                     self._renewer = None
                 self._awaits_acknowledgement = False
@@ -395,7 +395,7 @@ class Shim:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
         name = request["name"]
-        self._uses_temp(request)
+        self._register_tmpdir(request)
         try:
             # Only torchrun's request has `ranks`, as [first, count].
             if ranks := request.get("ranks"):
@@ -411,7 +411,7 @@ class Shim:
         self._watch.add(child.pid, name, request["id"], request.get("ranks"))
         self._send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
 
-    def _uses_temp(self, request: Command) -> None:
+    def _register_tmpdir(self, request: Command) -> None:
         """Have the command's TMPDIR searched for leftovers too."""
         if self._process_tree is not None and (temp := request["env"].get("TMPDIR")):
             self._process_tree.uses_temp(temp)

@@ -18,6 +18,12 @@ from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
 from zrun.watch.guard import Guard
 
+_RECORDED_READS: Final = 2
+"""An EpochReader saves the random generators' states from before each of its last two reads, and replays them.
+
+One would not be enough, because a prefetcher loads a batch one read early.
+"""
+
 
 class _NoOtherLoaders(OtherLoaders):
     """Keeps a reader from saving the workers of other loaders, which are saved once for all passes."""
@@ -48,9 +54,15 @@ def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tu
     # Restore the state of the loader's workers. The argument is the epoch, which only saves of old releases need.
     reader.prepare(0)
     reader.begin_epoch()  # sets the random generators as they were before `iter(loader)`
-    replay = _Replay(loader, state["first_read"], is_reread=state["reader"]["batches"] <= _Replay.RECORDED)
-    # To give up is to stop rereading a stream whose order has changed, which makes its epoch longer. That is
-    # not allowed if the loader has promised a length.
+
+    replay = _Replay(loader, state["first_read"])
+    if state["reader"]["batches"] <= _RECORDED_READS:
+        # So early in a pass, the reader skips nothing, and sets the generators even before the first read. The iterator
+        # must be created before that, while the generators are still those of the pass's start.
+        replay.iterator = _begin_again(loader)
+
+    # If a stream's order has changed, the reader may give up and continue from where it is, which makes the epoch
+    # longer. That is not allowed if the loader has promised a length.
     reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
     iterator = _begin_again(loader) if replay.iterator is None else replay.iterator
     return iterator, replay.recent
@@ -64,23 +76,16 @@ def _begin_again(loader: Any) -> Any:
 class _Replay(Iterator[Any]):
     """The iterator through which an EpochReader returns to its saved batch. It keeps the last batches.
 
-    Usually it calls `iter(loader)` only at its first read, because the reader's skipping is in force only then. It
-    then sets the generators as they were before batch 1, `first_read`, so that the sampler shuffles alike.
-
-    `is_reread` means that at most `RECORDED` batches were read. The reader then sets the generators even before the
-    first read. So `iter(loader)` is called at once, while they are still those of the pass's start.
+    It creates the loader's iterator only at the first read, because the reader makes the loader skip batches only
+    during that read. `first_read` has the random generators' states from before the pass's original first batch.
+    Applying them makes the sampler shuffle as it did then.
     """
 
-    RECORDED: Final = 2
-    """The reader records the generators before this many last reads: a prefetcher loads a batch one read early."""
-
-    def __init__(self, loader: Any, first_read: dict[str, Any] | None, *, is_reread: bool) -> None:
+    def __init__(self, loader: Any, first_read: dict[str, Any] | None) -> None:
         self.iterator: Any = None
-        self.recent: deque[Any] = deque(maxlen=self.RECORDED + 1)
+        self.recent: deque[Any] = deque(maxlen=_RECORDED_READS + 1)
         self._loader = loader
         self._first_read = first_read
-        if is_reread:  # nothing is skipped
-            self.iterator = _begin_again(loader)
 
     def __next__(self) -> Any:
         if self.iterator is None:

@@ -115,7 +115,8 @@ class GraphComparison:
             is_equal = atoms.name_of(type(value)) == node["shape"] and bulk.digest(value) == node["content"]
             return None if is_equal else "differs from the saved one, which was too large to copy"
 
-        view = None if atoms.encode(value) is not MISSING else self._viewer.view(value)
+        is_atom = atoms.encode(value) is not MISSING
+        view = None if is_atom else self._viewer.view(value)
         if view is None or (view.kind, view.shape) != (node["kind"], node.get("shape")):
             return "is not what it was, and cannot be made"
         if view.kind is Kind.OBJECT and node.get("held") != self._held.get(id(value)):
@@ -189,11 +190,12 @@ class GraphComparison:
         """Check the sharing that no reference shows: parts of large data, and memory inside other memory."""
         for index, value in self._values.items():
             node = self._graph.nodes[index]
-            # After `row = dataset[5]`, `row` is a part of `dataset`. The same nodes must be parts now as at the save.
+            # After `row = dataset[5]`, the node of `row` is a *part* of `dataset`, listed as [node index, route to it].
+            # The digest of `dataset` would also match if `row` were now a mere copy, so compare the sets of parts.
             if node["kind"] in DIGESTED:
-                saved = {part for part, _ in node.get("parts", ()) if part in self._values}
-                moved = saved ^ {part for part, _ in parts.find(value, self._node_indexes)}
-                paths = [self._graph.nodes[part]["path"] for part in sorted(moved)]
+                saved_parts = {part for part, _route in node.get("parts", ()) if part in self._values}
+                live_parts = {part for part, _route in parts.find(value, self._node_indexes)}
+                paths = [self._graph.nodes[part]["path"] for part in sorted(saved_parts ^ live_parts)]
                 self.differences += [(path, f"does not share what it did with {node['path']}") for path in paths]
             elif "within" in node:
                 # At the save, this memory began `offset` bytes into that of the node `owner`.

@@ -51,8 +51,10 @@ class _Features:
     metrics: LoggedValues | None = None
     training_step: _Original | None = None
     """The wrapper that reports and skips bad steps."""
-    resume: "type[TrainCall] | None" = None
-    engine: "CreateLoop | None" = None
+    call_class: "type[TrainCall] | None" = None
+    """Set by trainer-resume. A TrainCall chooses where one call of `train()` resumes."""
+    create_loop: "CreateLoop | None" = None
+    """Set by trainer-engine. It creates the ManagedLoop that saves and restores zrun's state during that call."""
     retention: Callable[[Any], AbstractContextManager[None]] | None = None
     """Surrounds a save of that trainer."""
     calls: list["TrainCall"] = field(default_factory=list)
@@ -125,7 +127,7 @@ def install_resume(patches: Patches, _rank: RankContext | None = None) -> None:
     """ZrunCallback calls this too, so that it works without zrun."""
     from zrun.integrations.hf.train_call import TrainCall
 
-    _features.resume = TrainCall
+    _features.call_class = TrainCall
     _wrap(patches)
     # This function is Accelerate's. Replace only Trainer's import of it, so that its other users are unaffected.
     patches.around("skip_first_batches", _skip_first_batches, on=patches.module)
@@ -139,7 +141,7 @@ def install_engine(patches: Patches, _rank: RankContext) -> None:
     patches.around("speed_metrics", _speed_metrics, on=patches.module)
     # Install the hooks on loader workers now, because an evaluation may start persistent ones before the training.
     get_follower()
-    _features.engine = partial(driver.create, patches)
+    _features.create_loop = partial(driver.create, patches)
 
 
 def install_retention(patches: Patches, _rank: RankContext) -> None:
@@ -228,9 +230,9 @@ def _outermost(wrapper: _Original) -> _Original:
 
 
 def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-    assert _features.resume is not None
+    assert _features.call_class is not None
     _wrap_replaced_methods()
-    call = _features.resume(trainer, resume_from_checkpoint, _features.engine)
+    call = _features.call_class(trainer, resume_from_checkpoint, _features.create_loop)
     # `running` chooses the checkpoint that Trainer is to load, and lists the call in `calls` while it lasts.
     with call.running(_features.calls) as checkpoint, _wrapping_own_step(type(trainer)):
         return original(trainer, checkpoint, *args, **kwargs)
@@ -289,7 +291,8 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     _report(_train_began, *args, **kwargs)
     # Each event of the handler gets the TrainingArguments, the TrainerState and the TrainerControl, in this order.
     if _features.metrics is not None and args:
-        _features.metrics.begin(args[0].world_size, partial(skipped_steps.find_obstacle, *args[:2]))
+        why_steps_cannot_be_skipped = partial(skipped_steps.find_obstacle, *args[:2])
+        _features.metrics.begin(args[0].world_size, why_steps_cannot_be_skipped)
     if loop is not None:
         loop.training_began()
     return control

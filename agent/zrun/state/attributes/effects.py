@@ -105,7 +105,7 @@ class Effects:
                 self.on_state = True
             else:
                 self.on_process = True
-        elif isinstance(value, ast.Lambda) or names[-1] == "forward" or any(map(_DATA.fullmatch, names[:-1])):
+        elif isinstance(value, ast.Lambda) or names[-1] == "forward" or _is_in_data_pipeline(names):
             # It patches code or changes the data pipeline, as in `trainer.train_dataset.transform = ...`.
             self.on_process = True
         else:
@@ -124,11 +124,11 @@ class Effects:
             callee = method.function.__globals__.get(name) if _is_global(name, method) else None
         else:
             callee = getattr(type(receiver), name, None)
-        is_scripts = is_user_module(getattr(callee, "__module__", None) or "")
-        parsed = self._source.parse(callee) if is_scripts else None
-        is_unsaved = receiver is not _UNKNOWN and receiver is not owner and not self.is_state(receiver)
+        is_user_function = is_user_module(getattr(callee, "__module__", None) or "")
+        parsed = self._source.parse(callee) if is_user_function else None
+        is_receiver_unsaved = receiver is not _UNKNOWN and receiver is not owner and not self.is_state(receiver)
 
-        if is_unsaved or any(map(_DATA.fullmatch, names[:-1])):
+        if is_receiver_unsaved or _is_in_data_pipeline(names):
             self.on_process = True
         elif parsed is not None and len(self._visited) < _MAX_FOLLOWED_FUNCTIONS:
             if parsed.function not in self._visited:
@@ -153,6 +153,11 @@ class Effects:
         """Whether a global variable is a part of the training that zrun saves."""
         is_root = any(value is owner for owner in self._finder.owners().values())
         return is_root or (self._finder.is_known(value) and self.is_state(value))
+
+
+def _is_in_data_pipeline(names: list[str]) -> bool:
+    """Whether the expression is an attribute or a method of something named like a dataset, loader or sampler."""
+    return any(map(_DATA.fullmatch, names[:-1]))
 
 
 def _registers_hook(call: ast.Call) -> bool:

@@ -63,7 +63,7 @@ class FileComparison:
         for shard in as_set_up:
             # The names `model/fc.weight` and `custom/model/...` both belong to the component `model`.
             component = shard.name.removeprefix("custom/").partition("/")[0]
-            if component in quantized and _is_packed(shard, parameters):
+            if component in quantized and _is_from_quantization(shard, parameters):
                 self.not_in_files.discard(shard.key)
 
         same_head = {key for key in self.not_in_files if self.files.may_have(self.shards[key])}
@@ -101,8 +101,11 @@ class FileComparison:
         self._cancelled.set()
 
 
-def _is_packed(shard: Shard, parameters: Collection[str]) -> bool:
+def _is_from_quantization(shard: Shard, parameters: Collection[str]) -> bool:
     """Whether it is a quantized weight, or one of its scales. These have no equal in an unquantized file."""
-    is_inner = "/" in shard.name.rpartition(".")[2]
+    # A tensor subclass is saved as its inner tensors, with names like `model/fc.weight/scale`.
+    is_inner_tensor = "/" in shard.name.rpartition(".")[2]
     is_integer_weight = shard.name in parameters and not shard.local.is_floating_point()
-    return shard.name.startswith("custom/") or is_inner or is_integer_weight
+    # A quantized layer may also override `state_dict` to add its scales, which are then saved under `custom/`.
+    is_added_by_layer = shard.name.startswith("custom/")
+    return is_added_by_layer or is_inner_tensor or is_integer_weight

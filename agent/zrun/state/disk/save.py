@@ -113,7 +113,7 @@ class DiskSaver:
         names = state.replicas.writes
         omitted = omitted or {}
         shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
-        staged = StagedState({}, state.values, state.progress, None)
+        staged = StagedState(shards={}, values=state.values, progress=state.progress, problem=None)
         for index, content_id in omitted.items():
             # `stored_as` gives the catalog's entry, or None for an empty part of a tensor.
             if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
@@ -147,7 +147,7 @@ class DiskSaver:
         reached("copy")  # a test of the recovery may kill the rank at this point
         return staged
 
-    def commit(self, staged: StagedState, stamp: JobIdentity, claim: FencingToken) -> tuple[StoragePath, int]:
+    def commit(self, staged: StagedState, identity: JobIdentity, claim: FencingToken) -> tuple[StoragePath, int]:
         """Write and commit a staged copy, and return (path, bytes). All ranks must call this in the background.
 
         1. The ranks check that all have their copy, and send rank 0 their values and the lists of their shards.
@@ -176,8 +176,8 @@ class DiskSaver:
             """On rank 0, commit the files that the ranks have `written`. Return the path and the size."""
             files = [ShardFile(*fields) for fields in written if fields]
             manifest = Manifest(
-                job=stamp.job,
-                name=stamp.name,
+                job=identity.job,
+                name=identity.name,
                 attempt=claim.attempt,
                 step=progress.step,
                 batch=progress.batch,
@@ -191,8 +191,8 @@ class DiskSaver:
                 omitted=Omitted(omitted_bytes, staged.model_files) if omitted_bytes else None,
                 values=merge_values(),
                 cursor=progress.cursor,
-                fingerprint=stamp.fingerprint,
-                finite_loss=stamp.finite_loss,
+                fingerprint=identity.fingerprint,
+                finite_loss=identity.finite_loss,
                 versions={"torch": torch.__version__, "python": platform.python_version()},
             )
 
@@ -229,6 +229,7 @@ class DiskSaver:
         failures = self.back.gather(outcome if outcome.error_code else None)
         raise_failures({rank: WriteOutcome(*failure) for rank, failure in enumerate(failures) if failure})
         if self.collect is not None:
+            # All ranks call `collect` to send their files. Rank 0 then writes them, with the function that it returns.
             self._run_on_rank_zero(self.collect(self.back, unfinished))
         return self.back.gather_on_rank_zero(outcome.returned)
 

@@ -55,18 +55,21 @@ class NewProcesses:
         if starts_launcher(words):
             self.require_room_for_launcher()
             self.expects_launch = self._folder is not None
-            self._inject(variables)
+            self._add_hook_variables(variables)
             return
         if self._command is None or self._folder is None:
             return
 
         if self._command.runs_once_per_node and _is_dispatch(words):
+            # The child will train without a launcher. Leave a note by which it knows to run as a job all the same.
             self.expects_launch = True
             with suppress(OSError):
                 self._folder.expect_dispatch(words[1:])
-        # Below a command that `is_program`, all processes load the hooks already.
-        elif not self._command.is_program and _may_become_rank(words):
-            self._inject(variables)
+            return
+
+        children_load_hooks_already = self._command.is_program
+        if not children_load_hooks_already and _may_become_rank(words):
+            self._add_hook_variables(variables)
 
     def require_room_for_launcher(self) -> None:
         """Raise LauncherPerRankError if each rank of this node is about to start a whole training."""
@@ -79,7 +82,7 @@ class NewProcesses:
             return False
         return own_group.is_further_rank() and own_group.leads_group(variables.get("RANK"), variables.get("WORLD_SIZE"))
 
-    def _inject(self, variables: Any) -> None:
+    def _add_hook_variables(self, variables: Any) -> None:
         """Have a new process run zrun's `sitecustomize`. `variables` is its environment, or None for the script's."""
         if self._folder is None:
             return

@@ -118,17 +118,14 @@ class DashboardFeed:
         latest = node_entry.job(job.id)
         report_with_rows = node_entry.last(job.id)
         rows = latest.rows if latest is not None and latest.attempt == attempt else b""
-        if (
-            not rows
-            and report_with_rows is not None
-            and report_with_rows.attempt == attempt
-            and (job.state.over or not node_entry.connected)
-        ):
+        expects_no_new_rows = job.state.over or not node_entry.connected
+        if not rows and expects_no_new_rows and report_with_rows is not None and report_with_rows.attempt == attempt:
             rows = report_with_rows.rows
 
         member = job.state.nodes.get(name)
         is_silent = not job.state.over and (not node_entry.connected or (member is not None and member.silent))
-        return NodeRows(name, rows, max(0.0, self._cluster.clock.now() - node_entry.came), is_silent, planned)
+        since_last_report_s = max(0.0, self._cluster.clock.now() - node_entry.came)
+        return NodeRows(name, rows, since_last_report_s, is_silent, planned)
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources.

@@ -42,8 +42,10 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     learned = 3.0 * job.longest_pause_s
+    if job.policy < Policy.V2 and job.pauses >= 2:
+        return learned
     least = NCCL_TIMEOUT_S if own_code else PATIENCE_S
-    return learned if job.policy < Policy.V2 and job.pauses >= 2 else max(least, learned)
+    return max(least, learned)
 
 
 def is_adaptive(job: Job) -> bool:
@@ -60,9 +62,11 @@ def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
     if job.policy < Policy.V2:
         return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
 
-    # The factor multiplies the ordinary minimum, but not the 10 minutes for the script's own code.
+    # By default this is 30 s, or 60 s with the GIL held. In the script's own code, it is 10 minutes either way.
     least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
-    return min(max(least, _restart_cost_s(job, event, now)), full_patience_s(job, event))
+    wanted = max(least, _restart_cost_s(job, event, now))
+    # An idle suspect never gets more time than one that works.
+    return min(wanted, full_patience_s(job, event))
 
 
 def full_patience_s(job: Job, event: Suspected) -> float:
@@ -91,9 +95,9 @@ def stalled_here_before(job: Job, event: Suspected) -> bool:
     ]
     if event.where and any(stall.where == event.where for stall in earlier):
         return True
-    # No line has matched. So if this stall and the last both have a line, they are at different places.
-    lines_differ = event.where and earlier and earlier[-1].where
-    return not lines_differ and _ended_here_before(job, event)
+    if event.where and earlier and earlier[-1].where:
+        return False  # the lines of this stall and of the last are both known, and they differ
+    return _ended_here_before(job, event)
 
 
 def _ended_here_before(job: Job, event: Suspected) -> bool:

@@ -28,8 +28,11 @@ def attribute_to_hardware(verdict: Verdict, failures: Sequence[Failure], unhealt
     if broken := next((failure for failure in failures if failure.code == ErrorCode.DEVICE_HARDWARE), None):
         return blame_node(verdict, broken.node, broken.headline())
 
+    # If the verdict points to no node as the cause, any unhealthy one may be it. Take the first by name.
     node = verdict.node if names_culprit(verdict) else min(unhealthy, default=None)
-    return blame_node(verdict, node, unhealthy[node]) if node is not None and node in unhealthy else verdict
+    if node is not None and node in unhealthy:
+        return blame_node(verdict, node, unhealthy[node])
+    return verdict
 
 
 def is_hardware_symptom(verdict: Verdict) -> bool:
@@ -37,14 +40,20 @@ def is_hardware_symptom(verdict: Verdict) -> bool:
     failure = verdict.failure
     if failure is not None and failure.growth is not None:
         return False  # a measured leak already explains the failure
+    if verdict.fault is FaultClass.HANG:
+        return True
     if verdict.fault is not FaultClass.CRASH or failure is None:
-        return verdict.fault is FaultClass.HANG
-    return failure.code in _SYMPTOM_CODES or failure.signal in _SYMPTOM_SIGNALS or weigh(failure) is Weight.ECHO
+        return False
+    return failure.code in _SYMPTOM_CODES or failure.signal in _SYMPTOM_SIGNALS or _only_reports_lost_peer(failure)
 
 
 def names_culprit(verdict: Verdict) -> bool:
     """Return whether the verdict's node caused the failure, and was not merely the first to notice it."""
-    return verdict.node is not None and (verdict.failure is None or weigh(verdict.failure) is not Weight.ECHO)
+    return verdict.node is not None and (verdict.failure is None or not _only_reports_lost_peer(verdict.failure))
+
+
+def _only_reports_lost_peer(failure: Failure) -> bool:
+    return weigh(failure) is Weight.ECHO
 
 
 def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:

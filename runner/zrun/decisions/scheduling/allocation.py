@@ -3,7 +3,7 @@
 This is the only code that arbitrates between jobs, and it is stateless. It offers nodes, and each job's state machine
 decides whether to use them. No resource is offered to two jobs, so two jobs can never start on it.
 
-A *claim* here is a job's `ResourceRequest`. `Devices` are the indexes of its GPUs on one node, or None for all of them.
+`Devices` are the indexes of a job's GPUs on one node, or None for all of them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -48,9 +48,9 @@ class JobAllocation:
     why: str = ""
 
 
-def allocate(capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
-    """Return each job's allocation. `claims` must be in submission order."""
-    return _Allocator(capacities, claims).run()
+def allocate(capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
+    """Return each job's allocation. `requests` must be in submission order."""
+    return _Allocator(capacities, requests).run()
 
 
 class _Allocator:
@@ -61,102 +61,109 @@ class _Allocator:
     for growth and as spares.
     """
 
-    def __init__(self, capacities: Sequence[NodeCapacity], claims: Sequence[ResourceRequest]) -> None:
+    def __init__(self, capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest]) -> None:
         self._capacities = capacities
-        self._claims = claims
-        self._left = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
+        self._requests = requests
+        self._remaining = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
         """What is still free on each node."""
-        for claim in claims:
-            _deduct_occupied(claim, self._left)
-        self._nodes_by_job = {claim.job: dict(claim.settled) for claim in claims}
+        for request in requests:
+            _deduct_occupied(request, self._remaining)
+        self._nodes_by_job = {request.job: dict(request.settled) for request in requests}
         """The nodes that each job has been given so far."""
         self._reservation: _Reservation | None = None
         """The reservation of the first waiting job."""
 
     def run(self) -> dict[str, JobAllocation]:
-        # `_try_allocate` also grants the nodes, so each job sees only what the earlier jobs have left.
-        waiting = [claim for claim in self._claims if claim.hungry and not self._try_allocate(claim)]
+        waiting = []
+        for request in self._requests:
+            if request.hungry:
+                has_enough_nodes = self._try_allocate(request)
+                if not has_enough_nodes:
+                    waiting.append(request)
+
         if not waiting:
-            for claim in self._claims:
-                self._grant(claim, claim.most + claim.spares)
+            for request in self._requests:
+                self._grant(request, request.most + request.spares)
         elif len(waiting) == 1:  # offer a partial allocation, so that the job can report what is missing
             self._grant(waiting[0], waiting[0].most)
 
-        why = {claim.job: self._explain_wait(claim) for claim in waiting}
+        why = {request.job: self._explain_wait(request) for request in waiting}
         return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._nodes_by_job.items()}
 
-    def _try_allocate(self, claim: ResourceRequest) -> bool:
+    def _try_allocate(self, request: ResourceRequest) -> bool:
         """Allocate at least the job's minimum or nothing.
 
         The first job that must wait for others gets a reservation.
         """
         held_nodes = [
-            node for node in self._nodes_by_job[claim.job] if node in self._left and node not in claim.spoiled
+            node for node in self._nodes_by_job[request.job] if node in self._remaining and node not in request.spoiled
         ]
-        free_nodes = self._eligible_nodes(claim)
-        if len(held_nodes) + len(free_nodes) >= claim.least:
-            self._grant(claim, claim.most, free_nodes)
+        free_nodes = self._eligible_nodes(request)
+        if len(held_nodes) + len(free_nodes) >= request.least:
+            self._grant(request, request.most, free_nodes)
             return True
 
         if self._reservation is None:
-            later = self._claims[self._claims.index(claim) + 1 :]
-            reservation = _Reservation(claim, self._capacities, later)
+            later = self._requests[self._requests.index(request) + 1 :]
+            reservation = _Reservation(request, self._capacities, later)
             self._reservation = reservation if reservation.is_satisfiable else None
         return False
 
-    def _eligible_nodes(self, claim: ResourceRequest) -> list[str]:
+    def _eligible_nodes(self, request: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
-        job_nodes = self._nodes_by_job[claim.job]
+        job_nodes = self._nodes_by_job[request.job]
         # A node is `alone` if one job has exclusive use of it.
         eligible_nodes = [
             node
-            for node, left in self._left.items()
-            if not left.alone and node not in job_nodes and not self._obstacle(claim, left)
+            for node, remaining in self._remaining.items()
+            if not remaining.alone and node not in job_nodes and not self._obstacle(request, remaining)
         ]
-        return sorted(eligible_nodes, key=lambda node: (node not in claim.offered, not self._left[node].jobs, node))
-
-    def _obstacle(self, claim: ResourceRequest, left: FreeCapacity) -> str:
-        """Return why the job cannot have the node whose free capacity is `left`, or ""."""
-        node = left.capacity.node
-        return (
-            left.capacity.closed
-            or left.lacks(claim.need)
-            or claim.unwanted(node)
-            or (self._reservation.forbids(claim, node) if self._reservation is not None else "")
+        return sorted(
+            eligible_nodes, key=lambda node: (node not in request.offered, not self._remaining[node].jobs, node)
         )
 
-    def _grant(self, claim: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
+    def _obstacle(self, request: ResourceRequest, remaining: FreeCapacity) -> str:
+        """Return why the job cannot have the node whose free capacity is `remaining`, or ""."""
+        node = remaining.capacity.node
+        return (
+            remaining.capacity.closed
+            or remaining.lacks(request.need)
+            or request.unwanted(node)
+            or (self._reservation.forbids(request, node) if self._reservation is not None else "")
+        )
+
+    def _grant(self, request: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
         """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
-        job_nodes = self._nodes_by_job[claim.job]
+        job_nodes = self._nodes_by_job[request.job]
         # Nodes with unkillable processes stay with the job, but do not count as usable.
-        most += len(claim.spoiled)
+        most += len(request.spoiled)
         if len(job_nodes) >= most:
             return
 
         if free is None:
-            free = self._eligible_nodes(claim)
+            free = self._eligible_nodes(request)
         for node in free:
             if len(job_nodes) >= most:
                 return
-            left = self._left[node]
-            if self._reservation is not None and self._reservation.forbids(claim, node):
+            remaining = self._remaining[node]
+            if self._reservation is not None and self._reservation.forbids(request, node):
                 continue  # the nodes just taken have made this one necessary for the reservation
 
-            offered_devices = claim.offered.get(node)
+            offered_devices = request.offered.get(node)
             devices: Devices = None
-            if offered_devices is not None and set(offered_devices) <= set(left.free):
+            if offered_devices is not None and set(offered_devices) <= set(remaining.free):
                 devices = offered_devices
             # `take` deducts the job's needs from the node, and chooses the GPUs if `devices` is None.
-            job_nodes[node] = left.take(claim.job, claim.need, devices)
+            job_nodes[node] = remaining.take(request.job, request.need, devices)
             if self._reservation is not None:
-                self._reservation.record_allocation(claim, node)
+                self._reservation.record_allocation(request, node)
 
-    def _explain_wait(self, claim: ResourceRequest) -> str:
+    def _explain_wait(self, request: ResourceRequest) -> str:
         """Explain why suitable nodes are unavailable to the job, grouped by reason."""
         by_reason: dict[str, list[str]] = {}
-        for node, left in self._left.items():
-            if node not in self._nodes_by_job[claim.job] and not claim.unwanted(node):
-                by_reason.setdefault(self._obstacle(claim, left) or "free, but not enough", []).append(node)
+        for node, remaining in self._remaining.items():
+            if node not in self._nodes_by_job[request.job] and not request.unwanted(node):
+                by_reason.setdefault(self._obstacle(request, remaining) or "free, but not enough", []).append(node)
         reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
         return "; ".join(reasons)
 
@@ -167,15 +174,15 @@ class _Reservation:
     For example, job A runs on two of four nodes, and job B waits for three. A later job may take one of the two free
     nodes, since three remain for B when A ends. The other free node is then reserved.
 
-    `_left` is therefore the capacity as it will be once the earlier jobs have ended: only later jobs are deducted.
+    `_remaining` is therefore the capacity as it will be once the earlier jobs have ended: only later jobs are deducted.
     """
 
     def __init__(
-        self, claim: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
+        self, request: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
     ) -> None:
-        self._claim = claim
+        self._waiting = request
         # A `closed` node accepts no job now. It still counts if it is `returning`, that is, only briefly unavailable.
-        self._left = {
+        self._remaining = {
             capacity.node: FreeCapacity.of(capacity)
             for capacity in capacities
             if capacity.returning or not capacity.closed
@@ -183,55 +190,65 @@ class _Reservation:
 
         self._fitting_if_empty = self._usable_nodes()
         """The nodes on which the job would fit if they were empty."""
-        for later_claim in later:
-            _deduct_occupied(later_claim, self._left)
+        for later_request in later:
+            _deduct_occupied(later_request, self._remaining)
         self._still_fitting = self._usable_nodes()
         """The nodes on which it fits beside the later jobs."""
+
+        # If those are too few, the job must also wait for some later jobs. Choose the nodes with the fewest of them.
+        shortfall = max(0, request.least - len(self._still_fitting))
         occupied_nodes = sorted(
-            self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._left[node].jobs), node)
+            self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._remaining[node].jobs), node)
         )
-        self._awaited = set(occupied_nodes[: max(0, claim.least - len(self._still_fitting))])
+        self._awaited = set(occupied_nodes[:shortfall])
         """Needed nodes that later jobs already occupy. No further job may start on them."""
 
     def _usable_nodes(self) -> set[str]:
-        claim = self._claim
+        request = self._waiting
         return {
             node
-            for node, left in self._left.items()
-            if node not in claim.spoiled and not left.lacks(claim.need) and not claim.unwanted(node)
+            for node, remaining in self._remaining.items()
+            if node not in request.spoiled and not remaining.lacks(request.need) and not request.unwanted(node)
         }
 
     @property
     def is_satisfiable(self) -> bool:
         """Whether the job fits once all others have ended. If not, it does not hold up later jobs."""
-        return len(self._fitting_if_empty) >= self._claim.least
+        return len(self._fitting_if_empty) >= self._waiting.least
 
-    def forbids(self, claim: ResourceRequest, node: str) -> str:
+    def forbids(self, request: ResourceRequest, node: str) -> str:
         """Return why this request may not take the node, or "" if it may."""
-        if claim.job != self._claim.job and node in self._awaited:
-            return f"reserved for {self._claim.job}, which was submitted first"
-        if (
-            claim.job == self._claim.job
-            or node not in self._still_fitting
-            or len(self._still_fitting) > self._claim.least
-        ):
+        if request.job == self._waiting.job:
+            return ""
+        reason = f"reserved for {self._waiting.job}, which was submitted first"
+        if node in self._awaited:
+            return reason
+        has_nodes_to_spare = len(self._still_fitting) > self._waiting.least
+        if node not in self._still_fitting or has_nodes_to_spare:
             return ""
 
         # The waiting job cannot spare this node. Try on a copy whether both jobs would fit on it.
-        left = self._left[node]
-        trial = FreeCapacity(left.capacity, list(left.free), left.memory_bytes, left.shm_bytes, left.jobs, left.alone)
-        trial.take(claim.job, claim.need)
-        return f"reserved for {self._claim.job}, which was submitted first" if trial.lacks(self._claim.need) else ""
+        remaining = self._remaining[node]
+        trial = FreeCapacity(
+            remaining.capacity,
+            list(remaining.free),
+            remaining.memory_bytes,
+            remaining.shm_bytes,
+            remaining.jobs,
+            remaining.alone,
+        )
+        trial.take(request.job, request.need)
+        return reason if trial.lacks(self._waiting.need) else ""
 
-    def record_allocation(self, claim: ResourceRequest, node: str) -> None:
+    def record_allocation(self, request: ResourceRequest, node: str) -> None:
         """Deduct what a later job has just been given on `node`."""
-        if claim.job != self._claim.job and node in self._left:
-            self._left[node].take(claim.job, claim.need)
-            if self._left[node].lacks(self._claim.need):
+        if request.job != self._waiting.job and node in self._remaining:
+            self._remaining[node].take(request.job, request.need)
+            if self._remaining[node].lacks(self._waiting.need):
                 self._still_fitting.discard(node)
 
 
-def _deduct_occupied(claim: ResourceRequest, left: Mapping[str, FreeCapacity]) -> None:
-    for node, devices in claim.settled.items():
-        if node in left:
-            left[node].take(claim.job, claim.need, devices)
+def _deduct_occupied(request: ResourceRequest, remaining: Mapping[str, FreeCapacity]) -> None:
+    for node, devices in request.settled.items():
+        if node in remaining:
+            remaining[node].take(request.job, request.need, devices)

@@ -30,7 +30,7 @@ _EXHAUSTED: Final = {
     Cause.MAPPINGS: "memory mappings",
     Cause.DISK: "disk space",
 }
-_ABSENT: Final = frozenset({"not-arrived", "in-loader", "gil-held", "uninterruptible"})
+_HANGS_OUTSIDE_COLLECTIVE: Final = frozenset({"not-arrived", "in-loader", "gil-held", "uninterruptible"})
 """The kinds of hang in which the suspects are in no collective."""
 _IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid \d+\)")
 """Matches the ` #17` after a collective, `, batch e2-s001840-7f3a9c21` and ` (pid 123)`."""
@@ -123,7 +123,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
 
     if stall is None:
         return None
-    if verdict.rank is None or stall.kind not in _ABSENT:
+    if verdict.rank is None or stall.kind not in _HANGS_OUTSIDE_COLLECTIVE:
         return f"the job hung: {_without_ids(incident.headline)}"
     # After a long hang, the incident's headline is the verdict's followed by "; ended after ...".
     duration = incident.headline.removeprefix(verdict.headline) if verdict.headline in incident.headline else ""

@@ -90,18 +90,21 @@ class Reader:
         `by_command` is False for the user's own command. It is True for a value that this command has chosen while it
         ran, as when a shell script calls torchrun. That script may have just written the file that the value names.
         """
-        # In `--config=a.yaml`, only `a.yaml` can be a path. Without an `=`, `last` is the whole text.
-        head, equals, last = _without_repeated_entries(text, name).rpartition("=")
+        # In `--config=a.yaml`, only the operand `a.yaml` can be a path. Without an `=`, the operand is the whole text.
+        option, equals, operand = _without_repeated_entries(text, name).rpartition("=")
+        prefix = option + equals
         with suppress(OSError, ValueError):  # then it is no path
-            if last and (file := self._as_file(last, by_command=by_command)) is not None:
-                return Value(text, head + equals + file.shape, file.content, file.is_written, file.is_place)
+            if operand and (file := self._as_file(operand, by_command=by_command)) is not None:
+                return Value(text, prefix + file.shape, file.content, file.is_written, file.is_place)
 
-        # The name is put in front, because only it shows that a number is a port.
-        shape = self._without_ports(f"{name}={head}{equals}{'<machine>' if self._is_machine(last) else last}")
-        shape = self._without_nodes(shape.removeprefix(f"{name}="))
+        shape = prefix + ("<machine>" if self._is_machine(operand) else operand)
+        # `29500` alone is just a number. So put the name in front for a moment, as in `MASTER_PORT=29500`.
+        shape = self._without_ports(f"{name}={shape}").removeprefix(f"{name}=")
+        shape = self._without_nodes(shape)
+
         timeless = moments.mask_times(shape, self._earliest, self._latest)
         # A recent time is masked in the name of an output. In the name of an input, it selects what is read.
-        if timeless == shape or self._is_input(last):
+        if timeless == shape or self._is_input(operand):
             return Value(text, shape, is_place=bool(_NAMED_AFTER_NODE.search(shape)))
         return Value(text, timeless, is_place=True)
 
@@ -122,24 +125,26 @@ class Reader:
 
         path = path.resolve() if ".." in path.parts else path
         root = self._temporary_root(path)
-        # Without a `root`, the path is not temporary. Its content then counts only if the command has written it.
-        if root is None and not by_command:
-            return None
         if root is not None and not path.is_file():
             return self._as_folder(text, path, root)
 
+        is_temporary = root is not None
         is_written = by_command and path.lstat().st_mtime >= self._began
+        if not is_temporary and not is_written:
+            return None
         # For a link that the command has just made, the target's path stands for the content.
         if is_written and path.is_symlink():
             return Value(text, text, digest(str(path.resolve())), is_written=True)
         # A file that is still open for writing, such as the log of `tee`, has no settled content.
-        if not path.is_file() or not (is_written or root) or contents.is_being_written(path):
+        if not path.is_file() or contents.is_being_written(path):
             return None
 
         file_stat = path.stat()
-        is_private = not stat.S_IMODE(file_stat.st_mode) & 0o077  # as mktemp makes it, which also chooses the name
-        # A script may write its results into an empty file, or name them after a file whose name someone has chosen.
-        is_place = not file_stat.st_size or not (is_private or root)
+        # mktemp creates files with a random name, which only their owner may access.
+        is_private = not stat.S_IMODE(file_stat.st_mode) & 0o077
+        has_chosen_name = not is_private and not is_temporary
+        # A script may write its results into an empty file, or name them after a file such as `experiment-3.yaml`.
+        is_place = file_stat.st_size == 0 or has_chosen_name
         return Value(text, _TEMPORARY, contents.of_file(path, self._without_ports), is_written, is_place)
 
     def _temporary_root(self, path: Path) -> Path | None:

@@ -173,7 +173,8 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
 
     # A bad link does not show which end is at fault, so one end leaves only while replacements are left over.
     used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
-    for first, second in used_links[: max(0, len(find_replacements(job)) - len(event.faulty))]:
+    replacements_left = max(0, len(find_replacements(job)) - len(event.faulty))
+    for first, second in used_links[:replacements_left]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")
     context.update_incident(incident)
 

@@ -87,8 +87,9 @@ def describe_requirement(job: Job) -> str:
 
 def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
     """Return how many nodes give this number of ranks, or 0. A resume may have changed `nproc_per_node`."""
-    # If the ranks per node are automatic or vary, only the number of nodes of the attempt that saved is known to fit.
+    # An assignment has its own `nproc` only if the nodes differ from the job's setting.
     if not isinstance(spec.nproc_per_node, int) or any(assignment.nproc for assignment in writer.assignments):
+        # The ranks per node are automatic or vary, so only the size of the attempt that saved is known to fit.
         return len(writer.assignments)
     return 0 if ranks % spec.nproc_per_node else ranks // spec.nproc_per_node
 
@@ -103,7 +104,8 @@ def _find_state_step(job: Job, nodes: int) -> int:
     # has tried another size, and failed before its first step without losing a node, the state counts as unusable.
     fault = job.incidents[attempt.incident - 1].fault if attempt.incident else None
     has_failed_to_resume = fault not in {None, FaultClass.NODE} and not attempt.first_step
-    if has_failed_to_resume and len(attempt.assignments) != nodes and attempt.number > job.launched_after:
+    has_tried_other_size = len(attempt.assignments) != nodes and attempt.number > job.launched_after
+    if has_failed_to_resume and has_tried_other_size:
         return 0
 
     on_disk = find_state(job, snapshot_step=None)
