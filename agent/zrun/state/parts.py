@@ -1,7 +1,7 @@
-"""Lets rank 0 plan for the parts of a state, so that no other rank sees more than its own.
+"""Lets rank 0 make a plan for all parts of a state, while each other rank handles only the metadata of its own.
 
-A part is what one rank holds. While a job runs, those are its ranks. In a snapshot they are the ranks of an earlier
-attempt, which may have had more or fewer, so a rank speaks for several parts or none.
+A *part* is the share of the state that one rank holds. In a running job, each rank has one. But a snapshot may be from
+an attempt with more or fewer ranks, so a rank may be responsible for several of its parts, or for none.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,10 +16,12 @@ _FAILED: Final = "#failed"
 class Parts:
     """Sends values from the parts to rank 0, and rank 0's answers back. All methods are collective.
 
-    Rank r speaks for the parts r, r + world size, and so on, which are its `own`. An exchange takes one round for each
-    of those. Lists have one item for each part in `own`, except those of rank 0's plan, which cover all parts.
+    The parts are dealt out to the ranks in turn. `consensus` carries one value per rank at a time, so an exchange may
+    take several rounds. With 5 parts and 2 ranks:
 
-    For example, with 5 parts and 2 ranks, rank 0 speaks for parts 0, 2 and 4, and rank 1 for 1 and 3, in three rounds.
+                 `own`      round 0   round 1   round 2
+        rank 0   0, 2, 4    part 0    part 2    part 4
+        rank 1   1, 3       part 1    part 3    None
     """
 
     def __init__(self, consensus: Consensus, count: int | None = None) -> None:
@@ -27,22 +29,30 @@ class Parts:
         self.count = consensus.world_size if count is None else count
         self.own = range(consensus.rank, self.count, consensus.world_size)
         self._rounds = range(0, self.count, consensus.world_size)
+        """The first part of each round."""
 
     def collect(self, values: Sequence[Any]) -> list[Any]:
-        """The value of every part, on rank 0. Equal values are mostly one object."""
+        """Send `values`, one for each of this rank's `own` parts. On rank 0, return the values of all parts.
+
+        The other ranks get a list of None. Equal values of one round arrive as the same object.
+        """
         collected: list[Any] = []
         for index in range(len(self._rounds)):
             collected += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
         return collected[: self.count]
 
     def answer(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
-        """Call `plan` on rank 0, and hand each part its item. Raises CheckpointError on every rank if it fails."""
+        """Call `plan` on rank 0, which gives an answer for every part. Return the answers for this rank's `own` parts.
+
+        If `plan` raises, every rank raises CheckpointError.
+        """
         answers: list[Any] = []
         if self.consensus.rank == 0:
             try:
                 # The padding is for ranks without a part in the last round.
                 answers = [*plan(), *[None] * self.consensus.world_size]
-            except Exception as error:  # the other ranks are waiting
+            except Exception as error:
+                # The other ranks are waiting, so each gets the error as its answer in the first round.
                 answers = [{_FAILED: describe_error(error)}] * self.consensus.world_size
 
         received = []
@@ -54,4 +64,5 @@ class Parts:
 
     def announce(self, plan: Callable[[], Any]) -> Any:
         """Like `answer`, with one result for all ranks."""
+        # Without a count, each rank has exactly one part.
         return Parts(self.consensus).answer(lambda: [plan()] * self.consensus.world_size)[0]

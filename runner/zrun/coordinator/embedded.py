@@ -59,10 +59,11 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
 
 
 def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool = False) -> int:
-    """Submit or resume the job once the journal accepts events. Returns the last event number.
+    """Submit the job if it is new, and apply resume.json. Return the event number whose commit the caller must await.
 
-    `just_finished` means that the job's end was discovered only now, after the launch asked to continue it.
+    `just_finished` means that the job has ended while no coordinator ran, and that this one has only now found out.
     """
+    # The events that record such an end are not committed yet, so they must be awaited too.
     event_number = cluster.pipeline.last_n if just_finished else cluster.pipeline.committed_n
     path = folder.resume_request
     if not cluster.jobs:
@@ -81,12 +82,9 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
 
 
 def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_finished: bool) -> Iterator[Command]:
-    """Yield the commands for a launch's resume.json. Apply each to `job` before taking the next.
+    """Yield the commands for a launch's resume.json. `changed` means that the job's fields have been edited.
 
-    An interrupted job goes on by itself. "resume" is needed for a finished job, a rollback or a `changed` job file.
-
-    The journal is written before verdict.json, so a job that the launch took for interrupted may in fact have finished.
-    If it has succeeded, it is not run again unasked.
+    The caller must apply each command to `job` before it takes the next, which may depend on the job's new state.
     """
     options = dict(request)
     relaunched = options.pop("relaunched", False)
@@ -133,8 +131,9 @@ def read_spec(folder: RunFolder, override: Any = None) -> tuple[JobSpec, dict[st
 # --- shutdown
 
 RELEASE_S: Final = 5.0
-"""Time for agents to clean up and release the job."""
+"""The longest wait for files to be written, and for the agents to clean up and release the job."""
 LEAVE_S: Final = 5.0
+"""The longest wait for the agents to disconnect, once they have been told to leave."""
 POLL_S: Final = 0.02
 _TRAINING_POLL_S: Final = 0.1
 """The longer interval while the job runs, when each wake-up may take a core from a rank."""
@@ -142,10 +141,11 @@ _TRAINING_POLL_S: Final = 0.1
 
 async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     """Wait for the job to finish, shut its agents down, wait `linger_s` for clients and return the job id."""
-    over_at_start = not cluster.live
+    over_at_start = not cluster.live  # `live` has the unfinished jobs
     while not (cluster.jobs and all(job.state.over for job in cluster.jobs.values())):  # noqa: ASYNC110
         await asyncio.sleep(_TRAINING_POLL_S)
 
+    # Write the verdict, once the journal has all events.
     job = next(iter(cluster.jobs.values()))
     await cluster.until_committed(cluster.pipeline.last_n)
     cluster.write_queue.finish()
@@ -153,6 +153,7 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)
 
     # If the job ended under an earlier coordinator, its agents may still wait to be released. Let them reconnect first.
+    # A *link* is the connection of one agent.
     if over_at_start and (attempt := job.state.current) is not None:
         await _wait_until(
             RELEASE_S, lambda: sum(link.reports > 0 for link in cluster.links.values()) >= len(attempt.nodes)
@@ -169,7 +170,8 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
             nodes=sorted(cluster.links),
         )
 
-    await asyncio.sleep(linger_s)  # meanwhile, sweeps retry writes that failed on a full disk
+    await asyncio.sleep(linger_s)
+    # A write may have failed on a full disk, and this is the last chance to repeat it.
     job.run_files.retry_failed_writes()
     job.run_files.write_verdict()
     return job.id

@@ -73,7 +73,8 @@ def in_keeper(work: Callable[[], int]) -> int:
 
     try:
         with _handling(lambda *_: os.kill(pid, signal.SIGTERM)):
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # not reaped yet, so the handler cannot hit a stranger
+            # WNOWAIT leaves the keeper unreaped, so that no other process can get its pid while the handler is active.
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     finally:
         os.close(write_end)
 

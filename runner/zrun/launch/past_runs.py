@@ -85,6 +85,7 @@ class StoredRun:
 
     @property
     def relation(self) -> Relation:
+        """Whether the run is the launch's training, the same with other arguments, or possibly another one."""
         return Relation.SAME
 
     @property

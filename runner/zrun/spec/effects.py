@@ -1,10 +1,10 @@
 """Finds the fields that a job sets, but that act only on some kinds of script.
 
-core/field_effects.py has an *entry* for each such field, or for one form of its value. zrun warns about a job's entries
-that turn out to have no effect on its script.
+Some fields work for a Session or a framework, for example, but do nothing for a plain loop. Once a rank knows the kind
+of its script, it warns of those that have no effect.
 
-For example, the entry of `checkpoint.every: 500 steps` is the field's name, while `2 epochs` has the entry
-EVERY_EPOCHS. The kinds of script are those such as a plain loop, a framework and a Session.
+The table EFFECTS (core/field_effects.py) says on which kinds each field acts. Its keys are called *entries*. Most are
+just a field's dotted name, such as "checkpoint.every".
 """
 
 from collections.abc import Iterator
@@ -17,14 +17,15 @@ from zrun.spec.job import JobSpec
 
 
 def limited_entries(spec: JobSpec) -> list[str]:
-    """Return what the job sets that has an effect on only some kinds of script.
+    """Return the entries of the fields that the job sets, and that act on only some kinds of script.
 
-    A field counts as set if it differs from its default. An observed job has none, since `observe` overrides them.
+    A job with `observe` has none, because that overrides these fields.
     """
     if spec.observe:
         return []
     fields = set_fields(spec)
-    if spec.checkpoint.memory_every == "off":  # that is what a script without snapshots gets
+    # Turning snapshots off needs no warning, even for a script that could not have any.
+    if spec.checkpoint.memory_every == "off":
         fields.remove("checkpoint.memory_every")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
@@ -36,6 +37,8 @@ def set_fields(spec: JobSpec) -> list[str]:
 
 
 def _entry_for(path: str, spec: JobSpec) -> str:
+    """Return the entry of a field that is set. Two fields have a separate entry for one form of their value."""
+    # `resume` is "auto", "never" or a path. Since it is set, it is not the default, "auto".
     if path == "checkpoint.resume" and spec.checkpoint.resume != "never":
         return RESUME_PATH
     if path == "checkpoint.every" and spec.checkpoint.every_epochs:
@@ -44,8 +47,12 @@ def _entry_for(path: str, spec: JobSpec) -> str:
 
 
 def _set_fields(block: Block, struct: Any, prefix: str) -> Iterator[str]:
+    """Yield the set fields of one section of the job, such as `checkpoint`, and of the sections in it.
+
+    `block` is the section's schema, and `struct` has its values.
+    """
     for field in block.fields:
-        value = field.gather(struct)
+        value = field.gather(struct)  # reads the field's value
         if isinstance(field.kind, Block):
             yield from _set_fields(field.kind, value, f"{prefix}{field.name}.")
         elif value != block.default(field):

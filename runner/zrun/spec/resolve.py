@@ -76,13 +76,16 @@ def list_secrets(root: MappingNode) -> list[str]:
 
 
 def _refers_to_caller(text: str, job_names: set[str]) -> bool:
-    """Return whether `text` refers to the caller's environment. Existing job files rely on quotes to prevent that."""
+    """Return whether `text` takes something from the user's shell: `~`, or a variable that is not in `job_names`."""
     names = (reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
     return text.startswith("~") or any(name not in job_names for name in names)
 
 
 def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, problems: Problems) -> Node:
-    """Expand the variables in a field, or in each field of a block. `kind` is None for a value of `env`."""
+    """Expand the variables in a field, or in each field of a block.
+
+    `kind` is the field's type in the job's schema, such as a Block of further fields. It is None for a value of `env`.
+    """
     if isinstance(node, MappingNode) and isinstance(kind, Block):
         pairs = []
         for key, value in node.pairs:
@@ -125,7 +128,7 @@ def translate_run(
             execute=_text(root.get("launcher")).lower() == "exec",
             once_per_node=_is_true(root, "once_per_node"),
         )
-        translate(translation)
+        translate(translation)  # fills in its `run`, `settings` and `notices`
 
         source_words = run.span.source.text[run.span.start : run.span.end].split()
         for word in translation.run:

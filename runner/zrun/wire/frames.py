@@ -1,4 +1,13 @@
-"""Encodes and decodes the typed, versioned msgpack frames on the WebSocket between agent and coordinator."""
+"""Encodes and decodes the frames on the WebSocket between agent and coordinator.
+
+`Up` is any message from an agent, and `Down` any message to it. A frame is one message in msgpack, except for a node's
+report. Most of a report rarely changes, so beats.py splits it into a *stable part* and a *beat*, which changes every
+second. Its frame is:
+
+    0xc1 | length of the stable part (4 bytes) | stable part | beat
+
+If all before the beat is as in the previous report, the coordinator need not decode it again.
+"""
 
 from typing import Final
 
@@ -26,7 +35,7 @@ _DECODE_ERRORS: Final = (msgspec.DecodeError, msgspec.ValidationError, UnicodeDe
 
 
 def encode(message: Up | Down) -> bytes:
-    """Encode a frame. Reports start with their length-prefixed stable part, so consecutive ones share a prefix."""
+    """Return the frame of a message."""
     if not isinstance(message, NodeReport):
         return _encoder.encode(message)
     stable, beat = split_report(message)
@@ -45,10 +54,10 @@ class UpReader:
 
     def __init__(self) -> None:
         self._prefix = b""
-        """The stable prefix of the previous report."""
+        """The previous report's frame, without its beat."""
 
     def read(self, frame: bytes) -> Up | bytes:
-        """Decode a frame. If only a report's heartbeat changed, return just the packed heartbeat.
+        """Decode a frame. If only a report's beat has changed, return just its bytes, for `decode_beat`.
 
         Raises ProtocolError for an invalid or oversized frame.
         """
@@ -70,7 +79,7 @@ class UpReader:
 
 
 def decode_beat(packed: bytes) -> Beat:
-    """Decode a packed heartbeat. Raises ProtocolError if it is invalid."""
+    """Decode the beat of a report. Raises ProtocolError if it is invalid."""
     try:
         return unpack(packed)
     except _DECODE_ERRORS as error:

@@ -17,6 +17,7 @@ IDLE_S: Final = 45.0
 CODE: Final = "start-stalled"
 _HINT: Final = "zrun keeps waiting. `zrun stacks` shows the whole stack; look for a lock, a server or a prompt."
 _MAX_PLACES: Final = 3
+"""The finding names at most this many source lines."""
 
 
 class StartingRank(NamedTuple):

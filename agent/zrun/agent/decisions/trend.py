@@ -17,7 +17,7 @@ _MERGE_EVERY: Final = 100
 _RESOLUTION: Final = 20
 """Samples are merged as they age. A point then covers at most 1/_RESOLUTION of its age."""
 _WINDOW_RATIO: Final = 1.1
-"""Each window that is tried is at least this much longer than the previous one."""
+"""The lengths of the windows that are tried differ by at least this factor."""
 _LEAST_PACE: Final = 0.4
 """Growth is steady if every part of its window rises by at least this share of the average."""
 
@@ -76,13 +76,18 @@ class Track:
             self._merge_old_points()
 
     def trends(self, last: int, parts: int, least: float) -> Iterator[Trend]:
-        """Yield the windows that end at point `last` and grow steadily by at least `least`, the longest first."""
-        too_long_s = math.inf
+        """Yield the windows that end at point `last` and grow steadily by at least `least`, the longest first.
+
+        Each window is split into `parts` parts, and so needs at least that many points.
+        """
+        longest_to_try_s = math.inf
         for first in range(last - parts + 1):
             lasted_s = self.times[last] - self.times[first]
-            if lasted_s > too_long_s or self.used[last] - self.used[first] < least:
+            if lasted_s > longest_to_try_s or self.used[last] - self.used[first] < least:
                 continue
-            too_long_s = lasted_s / _WINDOW_RATIO
+
+            # Skip windows of nearly the same length: after one of 110 s, the next has at most 100 s.
+            longest_to_try_s = lasted_s / _WINDOW_RATIO
             trend = self._fit(first, last, parts)
             if trend is not None and trend.taken >= least:
                 yield trend
@@ -96,7 +101,10 @@ class Track:
         return (after - before) * parts / (parts - 1)
 
     def _split(self, began: float, ended: float, parts: int) -> list[int]:
-        """Return the indices at which parts of equal duration begin, followed by the end of the last."""
+        """Return the indices at which parts of equal duration begin, followed by the first index after `ended`.
+
+        With points at the times 0, 1, ..., 8, two parts from 0 to 8 give [0, 4, 9]: the slices 0:4 and 4:9.
+        """
         starts = [bisect_left(self.times, began + (ended - began) * part / parts) for part in range(parts)]
         return [*starts, bisect_left(self.times, math.nextafter(ended, math.inf))]
 
@@ -121,7 +129,8 @@ class Track:
         room_per_s = room_lost / len(rises) / part_s
 
         # Adding the growth so far to a point's room gives the room that it would have had at the window's beginning.
-        # The rate is `per_s`, and not `room_per_s`, because `first_room` is compared with `Trend.taken`.
+        # A peak that leaves 55 GB, after 10 GB of growth, would have left 65 GB. The growth is counted with `per_s`,
+        # as in `Trend.taken`, because the leak detector compares the two.
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
         first_room = min(self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2]))
         return Trend(
@@ -136,10 +145,12 @@ class Track:
         )
 
     def _merge_old_points(self) -> None:
+        """Merge neighbouring points, so that one that is 200 s old stands for at most 10 s of samples."""
         now = self.times[-1]
         merged = Track()
         for at, step, used, room in zip(self.times, self.steps, self.used, self.room, strict=True):
-            # `at` is only where this point begins. Half of the allowed span is left for what it covers already.
+            # Points are merged if they begin within half of the allowed span. The other half is for the samples after
+            # `at` that this point may already stand for, from an earlier merge.
             if merged.times and at - merged.times[-1] < (now - at) / _RESOLUTION / 2:
                 merged.used[-1] = min(merged.used[-1], used)
                 merged.room[-1] = min(merged.room[-1], room)

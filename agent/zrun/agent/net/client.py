@@ -58,8 +58,11 @@ class _Outcome(Enum):
     """How a connection attempt ended."""
 
     FAILED = auto()
+    """The coordinator has sent no message."""
     DISCONNECTED = auto()
+    """The connection has worked, and has then ended."""
     REJECTED = auto()
+    """The coordinator refuses this agent for good."""
 
 
 class _LastKnown:
@@ -113,7 +116,7 @@ class CoordinatorClient:
         self.opened: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
         self.beat_s: float | None = None
-        """Another report interval, if needed. It also caps the reconnect backoff."""
+        """If set, replaces the default interval between reports. It also caps the pause before a new connection."""
         self.fixed_address = False
         """Whether the coordinator has a fixed address, so that a rejection is final."""
 
@@ -138,7 +141,8 @@ class CoordinatorClient:
     async def run(self) -> None:
         """Stay connected until cancelled, or until the coordinator rejects this agent."""
         retrying = AsyncRetrying(retry=retry_if_result(lambda result: result is _Outcome.FAILED), wait=self._backoff_s)
-        while True:  # a working connection resets the backoff
+        while True:
+            # This repeats `_connect` for as long as it fails. Each call begins again with the shortest pause.
             outcome: _Outcome = await retrying(self._connect)
             if outcome is _Outcome.REJECTED:
                 return
@@ -182,7 +186,7 @@ class CoordinatorClient:
             self._log_outage(error)
             self._locator.failed(_leader(error))
 
-        was_connected = self.connected
+        was_connected = self.connected  # `_receive` sets it at the coordinator's first message
         self.connected = False
         return _Outcome.DISCONNECTED if was_connected else _Outcome.FAILED
 
@@ -251,7 +255,7 @@ class CoordinatorClient:
         coordinators = self._address().strip(" ,").count(",") + 1
         if self._refusals < coordinators:
             return False
-        self._on_message(Goodbye(why))
+        self._on_message(Goodbye(why))  # tell the agent, as if the coordinator had sent this message
         return True
 
     def _log_outage(self, error: Exception) -> None:
@@ -342,7 +346,7 @@ class Credential:
         return self._issued or path.read_text().strip()
 
     def given(self, credential: str) -> None:
-        """Store an issued credential. On OSError it is still used until the agent exits."""
+        """Store the credential that the coordinator has issued. On OSError it is still used until the agent exits."""
         self._issued = credential
         write_bytes(self._stored_path(self._token_file()), credential.encode() + b"\n")
 

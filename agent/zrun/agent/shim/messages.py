@@ -18,7 +18,7 @@ An answer repeats the `id` of its request, so that the agent can ignore a late o
 from typing import Final, Literal, NotRequired, TypedDict
 
 MEMBER: Final = "member"
-"""The name in the exit of a rank that belongs to one of the script's process groups."""
+"""The `name` in a RankExit, if the rank belongs to a process group that the script has started itself."""
 SNAPSHOT_WRITER: Final = "persist"
 """The name of the process that writes the newest snapshot to disk."""
 

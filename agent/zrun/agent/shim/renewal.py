@@ -1,4 +1,4 @@
-"""Renews a node's lease over HTTP while its agent is stalled, as lease.py decides."""
+"""Lets the shim renew its node's lease over HTTP while the agent is stalled, so that the ranks can keep running."""
 
 import contextlib
 import threading
@@ -15,18 +15,24 @@ from zrun.core.host.clock import StallTolerantClock
 
 
 class LeaseRenewer:
-    """Carries out a LeaseGuard. The shim calls `update` for each lease state from the agent, and `poll` in its loop."""
+    """Sends the renewals. Its LeaseGuard (lease.py) decides when one is due, and when the ranks must be killed.
+
+    The shim calls `update` for each lease state that the agent sends, and `poll` in its loop.
+    """
 
     def __init__(self, job: str, boot: str, state: LeaseState) -> None:
         self._job = job
         self._boot = boot
         self._endpoint = state["endpoint"]
         self._clock = StallTolerantClock(time.monotonic())
+        """The guard's clock. It starts at 0, and leaves out the time in which the shim itself was stalled."""
         self._guard = LeaseGuard(0.0, state["lease_s"])
         self._granted: list[float] = []
+        """When each granted renewal was requested. The requests' threads append to it, and `poll` empties it."""
 
     @property
     def active(self) -> bool:
+        """Whether the shim, and not the agent, is responsible for the lease now."""
         return self._guard.is_active(self._clock.time)
 
     def update(self, state: LeaseState) -> None:
@@ -38,12 +44,14 @@ class LeaseRenewer:
         self._guard.agent_seen(self._clock.time, self._clock.time - (now - state["began"]))
 
     def poll(self) -> float:
-        """Renew the lease if due. Return the limit in seconds that the agent's stall has exceeded, or 0."""
+        """Renew the lease if due. Return 0 while the ranks may run, or else the seconds of the limit that ran out."""
         self._clock.tick(time.monotonic())
         now = self._clock.time
         while self._granted:
             self._guard.renewed(self._granted.pop())
-        if self._guard.begin_renewal(now):  # in a thread, because a slow network must not delay the kill
+
+        if self._guard.begin_renewal(now):
+            # Use a thread, so that the shim can kill the ranks in time even if the request hangs.
             with contextlib.suppress(RuntimeError):  # no thread is available; the next renewal tries again
                 threading.Thread(target=self._renew, args=(now,), daemon=True).start()
         return self._guard.exceeded_s(now)

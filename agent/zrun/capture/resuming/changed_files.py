@@ -24,7 +24,7 @@ class ChangedFiles:
         self.ahead = FilesAhead(tracker)
         """After a resume, keeps the loop from reading those that are newer than its state."""
         self._tracker = tracker
-        tracker.listeners.insert(0, self._on_event)
+        tracker.listeners.insert(0, self._on_event)  # to see each file before the existing listeners can act on it
 
     def _on_event(self, event: FileEvent) -> None:
         if self.ahead.files:

@@ -3,9 +3,11 @@
 zrun's state is preferred, because it resumes exactly. `weigh_own_checkpoint` decides before the state is loaded, and
 `weigh_differences` decides again if the resume turns out not to be exact.
 
-The `Tracker` follows the script's file operations and its own checkpoints. Its `handover` gives the newest checkpoint
-to a restarted script, its `resumption` knows whether the script has loaded one, and its `ledger` keeps `entries` for
-later attempts.
+The `Tracker` follows the script's file operations, except inside `paused()`. This module uses these parts of it:
+
+    handover     knows the script's newest checkpoint, and gives it to a restarted script
+    resumption   knows whether the script has loaded a checkpoint
+    ledger       records events, which later attempts find in `tracker.entries`
 """
 
 from collections.abc import Mapping
@@ -24,7 +26,10 @@ _TOLERATED: Final = {
     Part.SAMPLES: (Risk.BATCH_DIFFERS, "This epoch may repeat some samples and omit others."),
     Part.GENERATORS: (Risk.GENERATORS_DIFFER, "The training is still valid unless they choose its data."),
 }
-"""The differences that cost less than training from step 1 again. Either explains another loss and other weights."""
+"""The parts of a step that may differ after a resume, each with its risk and a hint for the user.
+
+To continue with such a difference costs less than to train from step 1 again.
+"""
 
 
 def has_own_checkpoint(tracker: Tracker) -> bool:
@@ -73,13 +78,16 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> S
 
 
 def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> FoundRisk:
-    """Return the risk of continuing a resume in which these parts differ, on any rank.
+    """Return the risk of continuing a resume that differs from the earlier attempt.
+
+    `reasons` describes each part of a step that differs on any rank, such as its samples, its loss or its weights.
 
     Raises:
         RefusalError: If more than the generators or the data order differ, or the script `has_checkpoint`.
 
     """
-    # The cause is the first part that differs. But neither tolerated part could explain other learning rates.
+    # `Part` lists causes before their effects: other samples lead to another loss, and so to other weights. The first
+    # part that differs is thus the cause. But other samples or generators cannot explain other learning rates.
     cause = Part.RATES if Part.RATES in reasons else next(part for part in Part if part in reasons)
     if has_checkpoint or cause not in _TOLERATED:
         raise RefusalError(reasons[cause])

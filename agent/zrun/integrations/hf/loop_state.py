@@ -32,6 +32,7 @@ COUNTERS: Final = (
     "_initial_num_input_tokens_seen",
     "current_flos",
 )
+"""The attributes of the Trainer itself that are saved, as far as its version has them."""
 
 
 class LoopState:
@@ -48,8 +49,10 @@ class LoopState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._loss: torch.Tensor | None = None
+        """Trainer's own tensor with the running loss."""
         self._restored_loss: torch.Tensor | None = None
         self._total_loss: float | None = None
+        """Trainer's total loss as of the last step."""
         self._history = log_history.HistoryEncoder()
         self._initial_arguments: dict[str, dict[str, Any]] = {}
         """What the script has given to each callback that exports its state."""
@@ -84,8 +87,10 @@ class LoopState:
         trainer = self._trainer
         names = (field.name for field in dataclasses.fields(trainer.state))
         state = {name: getattr(trainer.state, name) for name in names if name not in _FROM_ARGUMENTS}
+
         # Only rank 0 saves the history. It is long, and its times differ between ranks.
         history = [] if trainer.args.process_index else state["log_history"]
+        # Encoding all of it for each snapshot would be slow, so older entries are encoded once, in blocks.
         encoded_blocks, newest_entries = self._history.split(history)
         state["log_history"] = newest_entries
 
@@ -126,14 +131,17 @@ class LoopState:
             if "history" not in saved:  # earlier releases saved a total that includes the running loss
                 self._restored_loss = None
 
+        # Keep the entries of any callbacks that the script has added since the save.
         state["stateful_callbacks"] = trainer.state.stateful_callbacks | state["stateful_callbacks"]
         vars(trainer.state).update(state)
         vars(trainer).update(saved["counters"])
+
+        # Restore each saved callback that the Trainer still has, and that still exports a state.
         for name in values["callbacks"].keys() & callbacks.keys() & self._exporters().keys():
             _load_exported(callbacks[name], values["callbacks"][name])
 
     def restore_loss(self) -> None:
-        """Call once the restore has succeeded."""
+        """Add the saved running loss to Trainer's `_tr_loss`, if it has that. Call once the restore has succeeded."""
         if "_tr_loss" in vars(self._trainer):
             self.follow_loss(vars(self._trainer)["_tr_loss"])
 

@@ -7,6 +7,9 @@ Lightning reaches the hooks in this order:
     _restore_callbacks   adapts ModelCheckpoint's loaded state, if its folder has changed
     _on_run_start        restores zrun's own state, if that was chosen
     _save_checkpoint     records each checkpoint in the run directory, so that a later attempt finds it
+
+A script may also add zrun's optional ZrunCallback to its Trainer. That callback *seals* each checkpoint with checksums,
+and chooses among the sealed checkpoints by itself.
 """
 
 import hashlib
@@ -44,9 +47,9 @@ class FitCall:
     """One call of `fit` on one rank."""
 
     checkpoints: FrameworkCheckpoints | None = None
-    """None until the processes are connected."""
+    """Records and finds the checkpoints that Lightning writes in this call. It is None until `_restore` runs."""
     has_callback: bool = False
-    """ZrunCallback chooses among its sealed checkpoints. `checkpoints` still records the saves."""
+    """The Trainer has a ZrunCallback."""
     loop: "ManagedLoop | None" = None
     """Set if zrun saves its own state of this training."""
     own_state: bool = False
@@ -69,6 +72,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 
 
 def fit_of(trainer: Any) -> FitCall:
+    """Return the trainer's call of `fit` in progress, or an empty FitCall if there is none."""
     return _running.get(id(trainer)) or FitCall()
 
 
@@ -86,9 +90,10 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         if fit.loop is not None:
             fit.loop.close()
         if fit.checkpoints is not None:
-            fit.checkpoints.close()  # it outlives the call, to judge the last save at the exit
+            fit.checkpoints.close()  # lets go of the model, since the object is kept until the process exits
+
     if fit.checkpoints is not None:
-        fit.checkpoints.finish()
+        fit.checkpoints.finish()  # only a call that has returned counts as finished
     return result
 
 
@@ -97,6 +102,7 @@ def _restore(
 ) -> Any:
     """Choose what the fit resumes from. Every fit calls this once."""
     trainer: Any = getattr(connector, "trainer", None)
+    # Lightning also comes here for `validate` and `test`: outside any fit, or inside one that has already chosen.
     if (fit := _running.get(id(trainer))) is None or fit.checkpoints is not None:
         return original(connector, checkpoint_path, *args, **kwargs)
 
@@ -116,12 +122,15 @@ def _restore(
     # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.
     source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
     if fit.loop is not None and source.state is not None:
+        # zrun's state is chosen, so Lightning gets no checkpoint to load.
         fit.loop.resume_at(source.state)
         fit.own_state = True
         return original(connector, None, *args, **kwargs)
     if source.checkpoint is None:
+        # Nothing is chosen, so Lightning loads whatever the script has asked for.
         return original(connector, checkpoint_path, *args, **kwargs)
 
+    # One of this job's checkpoints is chosen, and replaces the script's `ckpt_path`.
     bound = inspect.signature(original).bind(connector, source.checkpoint, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
@@ -131,7 +140,8 @@ def _restore(
 def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Let each ModelCheckpoint keep its ranking of the best checkpoints.
 
-    A checkpoint that zrun has chosen is of this same training, even if its folder has another name now.
+    Lightning discards the ranking if the callback's folder has changed, as from `version_0` to `version_1`. But a
+    checkpoint that zrun has chosen is of this same training, so its ranking still holds.
     """
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
@@ -144,15 +154,18 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
 
 
 def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Record the save for later attempts, unless it has only the weights, from which no fit can resume."""
     fit = fit_of(trainer)
     weights_only = args[0] if args else kwargs.get("weights_only")
     if fit.loop is not None:
-        fit.loop.framework_saves()
+        fit.loop.framework_saves()  # keeps the position in the data, which Lightning's checkpoint lacks
     if fit.checkpoints is None or weights_only:
         return original(trainer, filepath, *args, **kwargs)
+
     remote = is_remote(filepath)
     path = filepath if remote else Path(filepath).absolute()
-    # Only a `lasting` save makes zrun's extra saves needless. Elsewhere, the script may be writing a temporary file.
+    # A save in the trainer's checkpoint folder is `lasting`, and makes zrun's extra saves needless. A save anywhere
+    # else may be a temporary file of the script's.
     lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)
     with fit.checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):
         return original(trainer, filepath, *args, **kwargs)
@@ -218,6 +231,7 @@ def _describe(trainer: Any, requested: Any) -> Call:
 
 
 def _digest_whole_shapes(model: Any) -> str:
+    """Digest the shapes that the parameters have unsharded, which are the same for any number of ranks."""
     index = index_module(model)
     shapes = sorted((name, index.describe(parameter)[0]) for name, parameter in index.parameters.items())
     return hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]

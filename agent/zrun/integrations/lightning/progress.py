@@ -23,7 +23,7 @@ restoring: set[int] = set()
 resized_totals: dict[int, int] = {}
 """By the id of a trainer whose global batch has changed: its last step, which Lightning's estimate misses."""
 _metrics: list[LoggedValues] = []
-"""Empty while the feature lightning-metrics is off."""
+"""Holds the one recorder of metrics and losses, which `install_metrics` adds. It is empty if that feature is off."""
 
 
 def report_training(trainer: Any) -> None:
@@ -31,6 +31,7 @@ def report_training(trainer: Any) -> None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
+    """Report Lightning's steps, evaluations and saves. `observers.framework` is the rank's source of steps."""
     observers = Observers(patches, rank)
     patches.around("call._call_callback_hooks", _Progress(observers).dispatch)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
@@ -45,7 +46,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 class _Progress:
     """Follows the hooks as the first callback would, but is not in `trainer.callbacks`, which belongs to the script.
 
-    A tuner runs its trials inside a callback's hook, with another list of callbacks. They are not reported.
+    Lightning's tuner, such as its learning rate finder, runs trial steps from inside a callback's hook. Those are not
+    reported. They are recognized by the other list of callbacks that the tuner gives the trainer meanwhile.
     """
 
     def __init__(self, observers: Observers) -> None:
@@ -54,6 +56,9 @@ class _Progress:
         """The phase before each evaluation in progress. They nest, because a sanity check runs a validation."""
         self._callbacks: dict[int, Any] = {}
         """By the id of each trainer that is inside a hook: its list of callbacks when the outermost hook began."""
+
+        # The guard would turn an error into a warning. `_begin_training` and `_end_batch` use it only for their reports
+        # of progress, because their checks of the loss must be able to raise.
         guard = observers.guard
         self._handlers: dict[str, Callable[[Any], None]] = {
             "on_train_start": self._begin_training,
@@ -80,6 +85,7 @@ class _Progress:
         if id(trainer) not in restoring:
             self._observers.call_guarded(report_training, trainer)
         for logged_values in _metrics:
+            # zrun may have to skip a bad step. `find_obstacle` says why this trainer cannot, if so.
             logged_values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
 
     def _begin_batch(self, trainer: Any) -> None:

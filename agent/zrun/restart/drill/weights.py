@@ -2,6 +2,9 @@
 
 `zrun drill` compares these between an undisturbed run and a run with injected faults, to show that a resume is exact.
 So they read every value, and wait for the device.
+
+The two runs know a model by its *label*, which is its class without wrappers, such as `Llama`. If no optimizer has any
+of its parameters, the label has the prefix UNTRAINED: `untrained Llama`.
 """
 
 import gc
@@ -25,9 +28,12 @@ _SEARCH_SHARE: Final = 0.1
 
 
 class ModelDigest(NamedTuple):
+    """The digests of one model's tensors."""
+
     digest: str
+    """The digest of all its parameters and persistent buffers."""
     prints: str
-    """Two characters for each tensor, which are enough to tell which one differs."""
+    """Short fingerprints, to tell which tensor differs: two characters of each checksum, in the order of `names`."""
     names: list[str]
     parameters: str
     """The digest without the buffers, which a forward pass may change."""
@@ -44,8 +50,7 @@ class _Model(NamedTuple):
 class AllWeights:
     """Finds every module of the process, trained or not, and digests its parameters and persistent buffers.
 
-    Two runs know a model by its label: its class without wrappers, after UNTRAINED if no optimizer has any of its
-    parameters. Models with one label are numbered in the order of their digests, because nothing else orders them.
+    Models with the same label are numbered in the order of their digests, because nothing else orders them.
     """
 
     def __init__(self) -> None:
@@ -76,7 +81,7 @@ class AllWeights:
 
     @contextmanager
     def _unread_on_error(self, name: str) -> Iterator[None]:
-        """One unusual module must not cost the comparison of the others."""
+        """Add `name` to `unread` if the block raises, so that the other modules are still compared."""
         try:
             yield
         except Exception as error:
@@ -90,7 +95,10 @@ class AllWeights:
         self._next_search_at = started_at + (time.monotonic() - started_at) / _SEARCH_SHARE
 
     def _without_repeats(self) -> Iterator[_Model]:
-        """Yield each tensor once, with the largest model that has it."""
+        """Yield the models, so that a tensor that several of them share is in only one.
+
+        It goes to a trained model rather than an untrained one, and then to the model with the most tensors.
+        """
         optimized = live_objects.optimized(self._optimizers)
         trained = set(map(id, optimized.values()))
         models = []
@@ -155,12 +163,11 @@ def _digest_of(sums: Iterable[str]) -> str:
 
 
 def _describe(module: Any, trained: set[int]) -> _Model:
-    """Return a module's label and tensors. `trained` has the ids of the optimizers' parameters.
-
-    Under an engine such as DeepSpeed, the engine's flat partitions replace the parameters that have `segments` in them.
-    A model that has an engine, and so `adapters`, always counts as trained.
-    """
+    """Return a module's label and tensors. `trained` has the ids of the optimizers' parameters."""
     index = index_module(module)
+
+    # An engine such as DeepSpeed keeps the values of parameters in flat tensors, its partitions. Digest the partitions
+    # in place of those parameters, whose ids are in `index.segments`.
     tensors: dict[str, Any] = {
         name: parameter for name, parameter in index.parameters.items() if id(parameter) not in index.segments
     }

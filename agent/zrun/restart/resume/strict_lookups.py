@@ -18,9 +18,12 @@ from zrun.watch.rank.context import RankContext
 
 @contextmanager
 def until_first_step(rank: RankContext, checkpoint: str) -> Iterator[None]:
-    """Check each "no" for a path in `checkpoint`. The lookup raises UnreadableError if the storage keeps failing."""
+    """Double-check each "no" of `os.path.isfile` and `os.path.isdir` for a path in `checkpoint`.
+
+    This lasts until the first step or the end of the block, whichever comes first.
+    """
     hooks = patches.acquire("checkpoint-lookups")
-    if hooks is None:
+    if hooks is None:  # the feature is switched off
         yield
         return
 

@@ -30,7 +30,10 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _NOT_DATA: Final = re.compile(
-    r"\.(log|lock|incomplete|part|tmp)$|/logs?(\.txt)?$|/std(out|err)[^/]*$|tfevents|/\.cache/|^/(dev/(?!shm/)|proc/|sys/)"
+    r"\.(log|lock|incomplete|part|tmp)$"  # logs, locks and temporary files, by their suffix
+    r"|/logs?(\.txt)?$|/std(out|err)[^/]*$|tfevents"  # other logs, and TensorBoard's files
+    r"|/\.cache/"
+    r"|^/(dev/(?!shm/)|proc/|sys/)"  # the system's files, apart from those in /dev/shm
 )
 _MAX_REPORTED: Final = 100
 _MAX_REMEMBERED: Final = 10_000
@@ -57,8 +60,7 @@ class Appends:
         """The real paths that the script has overwritten or deleted."""
 
     def on_event(self, event: FileEvent) -> None:
-        # For an overwrite or a removal, this is already the real path, `event.path`. Otherwise it is as the script
-        # spelled it.
+        # `event.path` resolves links, which is too slow for every operation. `event.name` costs nothing.
         name = str(event.name)
         is_opening = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
         if is_opening and is_metrics(name) and not name.startswith(self._own_dirs):
@@ -66,12 +68,13 @@ class Appends:
 
         if event.flags & os.O_TRUNC or event.is_removal:
             if len(self.emptied) < _MAX_REMEMBERED:
-                self.emptied.add(name)
+                self.emptied.add(name)  # for these operations, the name is already the real path
             return
         if not event.flags & os.O_APPEND or len(self._reported_paths) >= _MAX_REPORTED:
             return
 
-        path = os.path.abspath(name)  # noqa: PTH100 - no link is resolved: a script may open its file once per row
+        # The file is being opened for appending. A script may do that once per row, so report it only the first time.
+        path = os.path.abspath(name)  # noqa: PTH100 - this resolves no link
         self._seen_base_names.add(Path(path).name)
         if path in self._reported_paths or path.startswith(self._own_dirs) or not _is_data(path):
             return
@@ -80,9 +83,9 @@ class Appends:
             self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied)
 
     def poll(self, at_boundary: bool) -> None:
-        """Until the first step, look for files that are open for writing. Native code raises no audit event.
+        """Look for files that are open for writing, because `on_event` does not see those that native code opens.
 
-        Only zrun's watcher thread looks. `at_boundary` marks a call from the training thread, after a step or a phase.
+        Only zrun's watcher thread looks. A call from the training thread, which has `at_boundary`, does nothing.
         """
         started_at = time.monotonic()
         if at_boundary or started_at < self._next_poll_at:

@@ -1,8 +1,10 @@
 """Saves and restores what a training under Trainer or Lightning keeps in attributes, such as a callback's counter.
 
-This is the integrations' entry point. The state has one record for each path `owner.attribute`. `AttributeSaver`
-chooses what to save, and `Restoration` what to put back. *Start hooks* are the callbacks for the start of training and
-of an epoch.
+This is the integrations' entry point. An *owner* is an object whose attributes are saved, and the state has one record
+for each path `owner.attribute`. `AttributeSaver` chooses what to save, and `Restoration` what to put back.
+
+An attribute is normally saved once it differs from its *baseline*, the value that the set-up or a *start hook* gave it.
+Start hooks are the callbacks for the start of training and of an epoch.
 """
 
 import re
@@ -34,7 +36,7 @@ __all__ = ["AttributeState", "LoadedAttributes"]
 _SMALL_BYTES: Final = 16 << 20
 """Smaller tensors are saved even if they never change, because the script may not have seeded them."""
 _HOOKS: Final = "hooks"
-"""The key of the hook counts in the state. It is no attribute's path, because it has no dot."""
+"""The state's key for the counts of torch's hooks, such as forward hooks. Unlike an attribute's path, it has no dot."""
 _HOOKS_HINT: Final = (
     "Register hooks when training begins. If a restored flag keeps the script from registering one again, exempt the "
     "flag with --set checkpoint.transient=NAME; `zrun describe` lists the restored attributes."
@@ -51,10 +53,13 @@ class AttributeState:
     2. A start hook sets `self.count = 0`, and `apply(final=False)` sets it to 70. This may happen several times.
     3. `apply(final=True)` sets it once more before training goes on, and reports what could not be restored.
 
-    If the framework's checkpoint restores something that cannot be saved here, `unsavable_reason` says what, and from
-    the first epoch on `state_dict` raises CheckpointError. With `restores_state_dicts`, that includes the owners'
-    state_dict(). Unchanged tensors of the owner named `data` are never saved, because they may be this rank's part of
-    the data.
+    Args:
+        finder: Walks over the owners. Each walk gives a *survey* of their attributes.
+        data: The name of the owner that holds the data. Its tensors are not saved unless they change, because they may
+            be this rank's part of the data.
+        restores_state_dicts: The framework's own checkpoint restores the owners' state_dict().
+        loaded: The attributes that the framework has set while it loaded its own checkpoint.
+
     """
 
     zrun_stored_name: Final = "Holdings"
@@ -91,14 +96,17 @@ class AttributeState:
         )
         self._outlines = self._outline(survey)
         self.unsavable_reason = self._unsavable.reason_to_give_up
-        """A copy, because it is read in every step."""
+        """Names a value that the framework's checkpoint restores, but that zrun cannot save, or is None.
+
+        From the first epoch on, `state_dict` then raises. This is a plain copy, because it is read in every step.
+        """
 
     def training_began(self) -> None:
         """Call after start hooks that ran on restored weights. Their new tensors get saved, but not plain values."""
         self._start_hooks_ran(lambda _, tensors: bool(tensors))
 
     def epoch_began(self) -> None:
-        """All values that the hooks of the first epoch have set get saved."""
+        """Call after an epoch's start hooks. Save all values that they have set in the first epoch."""
         if not self._has_begun_epoch:
             self._has_begun_epoch = True
             self._unsavable.reports_risks = True
@@ -112,7 +120,7 @@ class AttributeState:
             self.unsavable_reason = self._unsavable.reason_to_give_up
 
     def step_ended(self) -> None:
-        """After the first step only, compare the hooks with those at the save, and record what was restored."""
+        """After the first step only, record what was restored, and compare torch's hooks with those at the save."""
         if self._has_stepped:
             return
         self._has_stepped = True
@@ -125,7 +133,7 @@ class AttributeState:
     def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made, so that a resume notices an edit of the script."""
         if self._loaded.was_loaded:
-            return {}  # they are not the script's own any more
+            return {}  # the framework's checkpoint has overwritten what the set-up made
 
         outlines = {}
         for path, entry in survey.attributes.items():
@@ -149,12 +157,15 @@ class AttributeState:
 
     def zrun_copies_later(self, name: str) -> bool:
         """Whether `apply` copies this saved tensor, so that it need not take up memory on the device until then."""
+        # A tensor's name includes the form of its record, as in `.../callback.ema/state/weight`. `apply` copies the
+        # forms "tensors" and "module". The form "state" goes to the object's own load_state_dict() instead.
         form = re.search(r"/(state|tensors|module)(/|$)", name)
         return form is not None and form[1] != "state"
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.restored = dict(state)
-        # A state without outlines may be from a release that did not count hooks.
+        # A state has no counts if there were no hooks, or if it is from a release that did not count them. An outline
+        # in any record shows that its release did.
         counted = _HOOKS in state or any("outline" in record for record in state.values())
         self._saved_hook_counts = self.restored.pop(_HOOKS, {}) if counted else None
         self._restoration = Restoration(self._finder, self.restored, self._outlines, self._source, self._clocks)
@@ -191,7 +202,8 @@ class AttributeState:
 
 
 def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
-    """Return, by path, the containers of which only a sample is fingerprinted."""
+    """Return, by path, the containers that are so large that zrun looks for changes in only a sample of their items."""
+    # `survey.cut` has the values at which the walk has reached one of its limits.
     values = survey.cut | {path: entry.value for path, entry in survey.attributes.items()}
     return {
         path: value
@@ -203,6 +215,7 @@ def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
 def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
     if path in survey.cut or len(container) > MAX_VALUES:
         return True
+    # A smaller container is sampled only if it holds tensors or containers, judging by one item, and too many of them.
     has_structure = any(isinstance(element, (torch.Tensor, *CONTAINERS)) for _, element in survey.sample(container, 1))
     return has_structure and len(survey.sample(container, MAX_VALUES)) < len(container)
 

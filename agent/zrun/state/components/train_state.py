@@ -84,6 +84,7 @@ class TrainState:
         streams: RngState | None = None,
         loader: DataSource | None = None,
     ) -> None:
+        # An extra that is an ordinary module is saved like a model.
         extra = _by_name("extra", dict(extras or {}))
         extra |= {name: _Generator(value) for name, value in extra.items() if isinstance(value, torch.Generator)}
         plain_modules = {name: value for name, value in extra.items() if _is_plain_module(value)}
@@ -128,9 +129,11 @@ class TrainState:
         self._initial = InitialLayout(models)
         self._initial_groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
         self._module_extras = {component: ModuleExtras(model) for component, model in self._all_modules().items()}
+        """For each module, saves what its state_dict() omits: non-persistent buffers, and the eval mode."""
         self._own_dtypes = {
             name: OwnModuleDtypes(model) for name, model in self._all_modules().items() if name not in models
         }
+        """For each module among the stateful components, saves the casts that its load_state_dict() would undo."""
         self._ddp = [
             DdpState(f"{component}/{name}", ddp)
             for component, model in models.items()
@@ -162,7 +165,7 @@ class TrainState:
         """Index the models and their engines anew, and return the indexes by component."""
         for model in self.models.values():
             for module in model.modules():
-                # Parameters that an evaluation left unsharded would look like whole ones.
+                # Under FSDP2, parameters that an evaluation left unsharded would look like whole ones.
                 if hasattr(type(module), "set_reshard_after_forward") and hasattr(module, "reshard"):
                     module.reshard()  # type: ignore[operator]
         self._indexes = {component: index_module(model) for component, model in self.models.items()}
@@ -183,12 +186,13 @@ class TrainState:
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
         """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
         models = self._named()
-        self._engines.apply_casts()
+        self._engines.apply_casts()  # an engine may have put off a cast of the weights
         shards: list[Shard] = []
         values: dict[str, Any] = {}
         omission_reasons: list[str] = []
         custom_shards: list[Shard] = []
 
+        # Custom state comes first, because it runs the script's state_dict() hooks, which may change the models.
         for component, model in models.items():
             if custom := custom_modules(component, model):
                 omission_reasons += save_custom(component, model, custom, custom_shards, values)
@@ -220,6 +224,7 @@ class TrainState:
         values |= other_values | self._initial.save_requires_grad(self.parameters())
         if self.on_capture is not None:
             self.on_capture(values, omission_reasons)
+        # `placement` records on which devices the tensors are, so that a load can put them back there.
         return shards, values | placement.record(shards, self._model_device())
 
     def _model_device(self) -> torch.device:
@@ -263,6 +268,7 @@ class TrainState:
         return self._engines
 
     def engine_accumulating(self) -> bool:
+        """Whether an engine is in the middle of accumulating gradients."""
         adapters = self._engines.adapters.values()
         return bool(adapters) and any(adapter.accumulating() for adapter in adapters)
 
@@ -383,7 +389,7 @@ class TrainState:
             self._deferred.append(partial(self._sampling_loader.load_sampler_state, saved))
 
     def resume(self, source: CheckpointReader) -> list[str]:
-        """Finish a load by restoring DDP's buckets and then the generators.
+        """Finish a load: restore DDP's buckets, run the deferred actions, and last restore the generators.
 
         All ranks must call this. Returns warnings about state that could not be restored.
         """
@@ -455,7 +461,8 @@ def _omits_state(module: nn.Module) -> bool:
 def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> Callable[[str], torch.Tensor]:
     """Return a reader that gives each tensor its saved device, and the sharding that it has in the object.
 
-    zrun's own extras copy some of their tensors later, and name these with `zrun_copies_later`.
+    If one of zrun's own extras says with `zrun_copies_later` that it will copy a tensor into place by itself, that
+    tensor is only *staged*, so that it need not take up memory on the device meanwhile.
     """
     templates: dict[str, torch.Tensor] = {}
     with suppress(Exception):  # it may have no state before training
@@ -470,7 +477,7 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
 
 
 def _check_unique_names(shards: Sequence[Shard]) -> None:
-    """A rank may hold several shards of a tensor, but at different positions."""
+    """Raise if two shards have the same name and offsets. A rank may hold several shards of one tensor."""
     if len({shard.name for shard in shards}) == len(shards):
         return
     seen: set[tuple[str, tuple[int, ...]]] = set()

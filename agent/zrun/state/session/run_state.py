@@ -49,10 +49,14 @@ class RunState:
             _assign(self.values, self.values | progress.run_state, set())
 
     def assign(self, values: dict[str, Any]) -> None:
+        """Replace the values, to undo the changes of code that has run a second time in a resumed epoch."""
         _assign(self.values, values, set())
 
     def restore(self, progress: Progress | None) -> None:
-        """Replace the values by the restored ones, which already include what the script did before its loop."""
+        """Replace the values by the restored ones, which already include what the script did before its loop.
+
+        `progress` is None if nothing was restored, so that the job starts from its first step.
+        """
         restored = progress.run_state if progress is not None else {}
         if self.accessed and encode(restored, "run.state") != self._previewed:
             self._context.report_risk(
@@ -65,13 +69,18 @@ class RunState:
         if progress is not None:
             _assign(self.values, restored, set())
         else:
+            # Any previewed values are those of a checkpoint that has not been loaded after all.
             for key in self._previewed:
                 self.values.pop(key, None)
 
 
 def _assign(target: Any, source: Any, used: set[int]) -> Any:
-    """Give `target` the content of `source` in place, so that the script's references to containers stay valid."""
-    # One default container may stand in several places that have different contents by now.
+    """Return a value with the content of `source`: `target`, refilled in place, or else `source` itself.
+
+    `target` is refilled if it is the same kind of container, and so are the containers in it. After
+    `losses = run.state["losses"]`, the script's list thus gets the saved items. `used` has the ids of earlier targets.
+    """
+    # After `state["a"] = state["b"] = []`, the save may have two different lists. Only the first can reuse the target.
     if target is source or id(target) in used:
         return source
     used.add(id(target))

@@ -1,7 +1,8 @@
 """Finds a job's snapshots and their writers on all its nodes, when there are no ranks to exchange what they hold.
 
 A *writer* is a node's process that turns a snapshot into a checkpoint (persist.py). A *slot* holds one rank's part of a
-snapshot. A *mirror* is its copy on another node, and is *sparse* if it leaves out shards that replicas have too.
+snapshot. A *mirror* is a slot's copy on another node. A mirror is *sparse* if it leaves out the shards that other ranks
+have too, as under DDP. A SnapshotKey names a snapshot by its attempt and step.
 """
 
 from collections.abc import Iterable
@@ -30,11 +31,14 @@ class SnapshotSurvey:
         self._node_rank = node_rank
         self._timeout_s = timeout_s
         self._local = build_index(find_local_files(), job)
+        """The index of this node's slots. `by_rank[key][rank]` is one slot."""
         self._peers = Peers.from_json(env.get(env.PEERS))
+        """Its `nodes` has the (address, port) of each node's agent, by node rank."""
         self.nodes = max(1, len(self._peers.nodes))
         self.unreachable: list[str] = []
         """The error of each node that did not answer."""
         self._listings = self._ask_all(node for node in range(self.nodes) if node != node_rank)
+        """The answer of each other node, by node rank. Its `copies` are the slots and mirrors that the node holds."""
 
     def _ask_all(self, nodes: Iterable[int]) -> dict[int, PeerListing]:
         with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:
@@ -60,7 +64,11 @@ class SnapshotSurvey:
         return sorted(keys, key=lambda key: key.age)
 
     def ask_writers(self, key: SnapshotKey, layout_id: str) -> dict[int, set[int]]:
-        """Ask again. Return the nodes that write this layout or may be about to, each with the ranks that it holds."""
+        """Ask the nodes again. Return those that share the writing of a snapshot, each with the ranks that it holds.
+
+        `layout_id` identifies this node's plan of the checkpoint's files. Another node counts if its writer has the
+        same plan, or is still starting and has none yet.
+        """
         self._listings = self._ask_all(self._listings)
         writers = {self._node_rank: set(self._local.by_rank.get(key, ()))}
         for node, listing in self._listings.items():
@@ -69,7 +77,10 @@ class SnapshotSurvey:
         return writers
 
     def index(self, key: SnapshotKey) -> SnapshotIndex:
-        """Return an index of one snapshot. For each rank, a whole copy is preferred to a mirror, and a local one."""
+        """Return an index of one snapshot, with the best slot for each rank.
+
+        It begins with this node's slots. Another node's is used for a rank that has none so far, or only a sparse one.
+        """
         local = self._local
         slots = dict(local.by_rank.get(key, {}))
         index = SnapshotIndex({key: slots}, local.files, dict(local.worlds), set(local.sparse))
@@ -80,12 +91,13 @@ class SnapshotSurvey:
                 has_whole_copy = copy.rank in slots and (key, copy.rank) not in index.sparse
                 if (copy.attempt, copy.step) != key or has_whole_copy:
                     continue
-                name = f"{copy.name}@{node}"
+
+                name = f"{copy.name}@{node}"  # `files.open` reads a name of this form from that node
                 with suppress(OSError, CheckpointError):  # the snapshot then turns out to be incomplete
                     header = read_header(files.open(name), name, copy.seal)
                     slots[copy.rank] = RankSnapshot.of(header, name, copy.seal)
                     index.worlds[key] = header["world_size"]
                     index.sparse.discard((key, copy.rank))
-                    if header.get("absent"):
+                    if header.get("absent"):  # the shards that this copy leaves out
                         index.sparse.add((key, copy.rank))
         return index

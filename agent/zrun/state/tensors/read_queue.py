@@ -138,8 +138,10 @@ class ReadQueue:
             raise
 
         self._reads.append(_Read(source, check, parts, then))
+        # This read is done, and no earlier one is pending. Finishing now lets the next read reuse the same part of the
+        # staging buffer, while that is still in the CPU's cache.
         if not threaded and len(self._reads) == 1:
-            self.finish()  # the buffer is reused while it is still in the CPU's cache
+            self.finish()
 
 
 def _check_for(source: StoredRange) -> digests.SplitCheck:

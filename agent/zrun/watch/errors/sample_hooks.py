@@ -88,6 +88,7 @@ def _wrap(original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: 
     error = sys.exc_info()[1]
     vars(wrapper)[SAMPLE_MARK] = None if error is None else sample_of(error)
     vars(wrapper)[BATCH_MARK] = None if error is None else batch_of(error)
+    # The worker also says whether an outage has caused the error, because the rank gets only the traceback's text.
     vars(wrapper)[outages.FOUND_IN_WORKER] = None if error is None else outages.find_outage_of(error)
 
 

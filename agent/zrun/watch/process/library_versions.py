@@ -15,8 +15,8 @@ _DUMP_FILE_RENAMED_IN: Final = (2, 8)
 def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> None:
     """Warn if zrun was not tested with this version of the library.
 
-    The warning normally comes in the first attempt. For a version that is only a newer minor release, it comes in the
-    later attempts instead, which resume.
+    The warning normally comes in the first attempt. But a fresh install soon has a newer minor release than the tested
+    ones, so such a version gets the warning only in the later attempts, which resume.
     """
     version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
     problem = versions.describe_untested(library, version)

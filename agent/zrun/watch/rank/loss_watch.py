@@ -88,6 +88,7 @@ class LossWatch:
         if announce and (lasting or not self._has_announced_any):
             self._has_announced_any = True
             self._owes_recovery = True
+            # Only the report of a lasting streak names the last step that had a finite loss.
             last_finite_step = self._finite_step if lasting else None
             self._rank.note(
                 RankEventKind.BAD_LOSS,

@@ -21,6 +21,7 @@ _LOOP_MODULES: Final = (
     "torchtitan",
     "megatron.training",
 )
+"""A script that has imported one of these modules may yet start a Session or a framework."""
 
 
 class ScriptKinds:
@@ -32,6 +33,7 @@ class ScriptKinds:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._kinds = Script(0)
+        """The flags of the kinds that `add` has named so far."""
         self._steps = 0
         self._has_warned = rank.rank != 0 or not rank.settings.limited_fields
 
@@ -63,8 +65,8 @@ class ScriptKinds:
         if self._kinds:
             kinds = self._kinds
         elif self._steps and rank.settings.capture_loop:
-            kinds = Script.PLAIN | Script.CAPTURED
-        elif self._steps or has_spawned_group():
+            kinds = Script.PLAIN | Script.CAPTURED  # a field that acts on either kind gets no warning
+        elif self._steps or has_spawned_group():  # the script's own workers may take the steps
             kinds = Script.PLAIN
         else:
             kinds = Script.UNWATCHED

@@ -39,6 +39,7 @@ class ImportEffects:
     late_variables: Variables = field(default_factory=dict)
     """The same for torch's submodules. torch imports most of them only on first use, so these are set later."""
     read_variables: set[str] = field(default_factory=set)
+    """The names of the environment variables that the imports have read."""
 
     def remove_from_sys(self) -> None:
         sys.path[:] = [entry for entry in sys.path if all(entry is not added for _, added in self.paths)]
@@ -56,8 +57,9 @@ class ImportEffects:
 class HiddenImports:
     """The import finder and loader for the `modules` that have been taken out of sys.modules.
 
-    `record` is the file with the earlier attempt's imports. `first` is the first that the standby has repeated, with
-    the state of the process before it.
+    `record` is the file that lists the earlier attempt's imports. `first` is the first of them that the standby has
+    repeated. It names the module, and describes the process just before that import: its variables, sys.path and so on.
+    `start_over` replaces this process by a new interpreter.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class HiddenImports:
         self._record = record
         self._start_over = start_over
         self._state = ProcessState(own_modules.script_dir())
+        """Tells how the process has changed since now, which is before the script's first line."""
 
         self._must_set_late_variables = bool(effects.late_variables)
         self._must_compare_variables = bool(effects.read_variables)
@@ -88,10 +91,14 @@ class HiddenImports:
     # Python calls these three in turn when the script imports a hidden module.
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        # `is_importing` is false if the script only asks whether the module exists, with `importlib.util.find_spec`.
         if (module := self._hidden.get(name)) is None or not is_importing():
             return None
+
+        # `before` describes the process as it is now. The preloaded modules are valid only if that equals `first`, the
+        # description from the earlier attempt. A forked child of the rank cannot start over, and uses them anyway.
         first = self._first
-        if not self._rank.child and self._state.before(first.module) != first:  # a fork cannot start over
+        if not self._rank.child and self._state.before(first.module) != first:
             self._rank.warn(
                 f"before it imports {first.module}, the script does something other than in the previous attempt, "
                 "so it starts over without the standby's imports"
@@ -100,7 +107,7 @@ class HiddenImports:
         return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        return None
+        return None  # Python then creates an empty module, and passes it to `exec_module`
 
     def exec_module(self, placeholder: ModuleType) -> None:
         """Put all modules back. Python's `import` returns what it then finds in sys.modules."""
@@ -128,17 +135,21 @@ class HiddenImports:
             return
         if step := heartbeat.completed():
             self._seen_steps.add(step)
-        if len(self._seen_steps) > 1:  # the first may be the one that the script resumed from
+        # Wait for a second step number. The first may only be the step that the script has resumed from.
+        if len(self._seen_steps) > 1:
             self._must_compare_variables = False
             self._warn_of_variables(without_secrets(self._state.variables()))
 
     def _warn_of_variables(self, current: Variables) -> None:
+        """Warn of variables that a preloaded library has read, and to which the script now gives other values."""
         recorded = ImportRecord.read(self._record).variables
         if recorded is None:
             return
+
         differing = {name for name, _ in current.items() ^ recorded.items()}
-        read = self._effects.read_variables - self._effects.variables.keys()
-        if names := sorted(differing & read):
+        # Leave out the variables that the imports have set themselves.
+        read_by_imports = self._effects.read_variables - self._effects.variables.keys()
+        if names := sorted(differing & read_by_imports):
             self._rank.warn(
                 f"the script sets {', '.join(names)} differently than in the previous attempt, but a standby had "
                 "already imported a library that reads it. Set it before all imports, or set standby.enabled: false"

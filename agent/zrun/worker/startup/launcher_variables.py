@@ -1,11 +1,11 @@
 """Gives a rank and its workers the environment variables that they would have had without zrun.
 
-A rank gets those of the user's own torchrun command, from `apply`. The torchrun that zrun starts sets other values,
-because it has other options, serves a single attempt, and must not read the user's `PET_*`.
+For a rank, those are the variables that the user's own torchrun command would have set. zrun starts torchrun with other
+options, and anew for each attempt, so `apply` corrects the values.
 
-A worker of `mp.spawn` would have none of a launcher's variables under `python`, except those that the script sets.
-Comparing values cannot find these, since the script may set the very MASTER_PORT that zrun has chosen. So `install`
-follows the script's assignments, `as_under_python` lists the changes for a worker, and the worker calls `adopt`.
+A worker of `mp.spawn` is different. Under `python train.py`, it would inherit a variable such as MASTER_PORT only if
+the script had set it. Comparing values cannot tell that, since the script may set the port that zrun has chosen. So
+`install` follows the script's assignments, `as_under_python` lists the changes for a worker, which calls `adopt`.
 
 The module also remembers where zrun's rendezvous store is, which own_store.py needs once the variables have changed.
 """
@@ -49,6 +49,7 @@ def apply(rank: RankContext) -> None:
     if env.get(env.ADDED_RANK) or env.get(env.PLACE):
         return
 
+    # Count zrun's attempts as torchrun would have counted its restarts.
     restarts = max(0, rank.attempt - 1)
     env.put("TORCHELASTIC_RESTART_COUNT", str(restarts))
     env.put("TORCHELASTIC_MAX_RESTARTS", str(max(restarts, rank.settings.max_restarts)))
@@ -82,6 +83,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 
     def assigned(_event: str, arguments: tuple[Any, ...]) -> None:
         """Handle the audit event of `os.putenv`, whose arguments are the name and the value."""
+        # An assignment to TORCHELASTIC_* does not count as the script's, because zrun makes some too (own_store.py).
         if (name := os.fsdecode(arguments[0])) in _scripts_own and not name.startswith("TORCHELASTIC_"):
             _scripts_own[name] = os.fsdecode(arguments[1])
 
@@ -97,6 +99,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 
 def as_under_python() -> dict[str, str | None]:
     """Return the changes that give a child the environment that it would have had without a launcher."""
+    # `install` does not follow deletions. A variable that the script has set and then deleted must stay unset.
     still_set = env.select(_scripts_own)
     return {name: value if name in still_set else None for name, value in _scripts_own.items()}
 

@@ -72,7 +72,7 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
     if job is None or last_fault["class"] != "hardware" or not last_fault["node"]:
         return
 
-    # Count the nodes that have failed since the job last made progress, in the attempt that reached the highest step.
+    # The job last made progress in the first attempt that reached its highest step. Count the failed nodes from there.
     furthest_attempt = max(verdict["attempts"], key=lambda attempt: attempt["last_step"] or 0)["attempt"]
     failed_nodes = {
         incident["node"]
@@ -96,6 +96,7 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
     if code == Exit.FAILED:
         requeue_after_hardware_fault(folder)
 
+    # Count the attempts that were preempted since the job last reached a new step.
     highest_step = 0
     stalled = 0
     for attempt in read_verdict(folder)["attempts"]:
@@ -121,7 +122,10 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
 
 
 def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
-    """Build the backend for `--on` and `--agents`. Raises UsageError if it cannot provide the job's nodes."""
+    """Build the backend for `--on`. Raises UsageError if it cannot provide the job's nodes.
+
+    `agents` is the value of `--agents`: a prefix such as `srun`, which runs the agent on every node.
+    """
     if on != "local" and spec.placement.labels:
         raise UsageError(
             f"placement.labels cannot be used with --on {on}, where nodes have no labels", "--set placement.labels={}"

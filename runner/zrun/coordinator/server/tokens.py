@@ -44,7 +44,7 @@ class Keys:
         return Grant(Scope.ADMIN) if is_same(token, self._token) else read(self._token, token, now)
 
     def signed(self, body: str) -> str:
-        """Return `body` with a signature that is valid until the admin token changes."""
+        """Return a node's credential: `body` with a signature that is valid until the admin token changes."""
         return sign(self._token, "node", body)
 
     def is_signed(self, token: str) -> bool:

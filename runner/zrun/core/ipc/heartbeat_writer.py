@@ -8,8 +8,10 @@ The *control block* is the part that the agent writes, to ask for a stop or a sa
 2. A rank that has not passed step 41 calls `acknowledge(1)`. If any rank has, request 2 names a later step.
 3. Once all ranks have acknowledged a request, the agent marks it as `confirmed`, and they stop after its step.
 
-A record of several numbers has a *lock*: a counter that is odd during a write, so that a reader can discard a torn
-record. The *ring* has the last 64 collectives, each in the slot of its number modulo 64.
+The block also has a *ring* of the last 64 collectives, each in the slot of its number modulo 64.
+
+In `layout.U64.pack_into(self._map, layout.STEP, step)`, U64 is a `struct.Struct` and STEP is the field's offset. Some
+fields are assigned as a slice instead, because `pack_into` first clears the bytes, and the agent might read that zero.
 """
 
 import functools
@@ -83,7 +85,7 @@ class HeartbeatWriter:
         self.module = 0
         """The number of the sharded module that the next collectives serve, or 0."""
         self.phase = self._read_phase()
-        """The current phase, and its own name or ""."""
+        """The current phase, and the name that the script has given it, or ""."""
 
         self._progress = 0
         self._meetings = 0
@@ -110,7 +112,6 @@ class HeartbeatWriter:
         """Write the flags, repeating if a signal handler or another thread changes them concurrently."""
         written = -1
         while written != (flags := sum(self._flags)):
-            # pack_into clears the bytes first, so a reader could see no flags at all.
             self._map[layout.FLAGS : layout.FLAGS + layout.U32.size] = layout.U32.pack(flags)
             written = flags
 
@@ -133,7 +134,7 @@ class HeartbeatWriter:
     def memory_limit(self, use: layout.RankMemory) -> int | None:
         """The bytes that the ranks of this node may hold for `use`, or None if the agent has not said."""
         stored = int(layout.U64.unpack_from(self._map, layout.MEMORY_LIMITS + use * layout.U64.size)[0])
-        return stored - 1 if stored else None
+        return stored - 1 if stored else None  # the limit is stored plus one, so that 0 can mean "never written"
 
     def memory_wanted(self, use: layout.RankMemory) -> bool:
         """Whether the agent wants back what the ranks hold for `use`."""
@@ -159,7 +160,7 @@ class HeartbeatWriter:
 
     def put_device_wait(self, share: float | None) -> None:
         """Publish the share of a step in which the device waits for other ranks. None means that it is unknown."""
-        # Like the memory limits and the snapshot's step, it is stored plus one, so that 0 means "never written".
+        # The share is stored plus one, so that 0 can mean "never written". A stored -1 means "unknown".
         stored = -1.0 if share is None else 1.0 + share
         self._map[layout.DEVICE_WAIT : layout.DEVICE_WAIT + layout.F64.size] = layout.F64.pack(stored)
         if share is None:
@@ -178,7 +179,11 @@ class HeartbeatWriter:
         return float(max(progress_at, entered_at))
 
     def put_device_status(self, status: DeviceStatus | None) -> None:
-        """Publish the device's status. None withdraws the previous one, by leaving the lock odd."""
+        """Publish the device's status, or withdraw it with None.
+
+        The record has a sequence lock: a counter that is odd during a write, so that a reader can discard a torn
+        record. A write takes it from 4 to 5 and then to 6. A withdrawal leaves it at 5.
+        """
         raw = status.pack() if status is not None else b""
         lock = layout.U64.unpack_from(self._map, layout.DEVICE_LOCK)[0] | 1
         layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock)
@@ -219,12 +224,11 @@ class HeartbeatWriter:
     def copied(self, step: int, size: int) -> None:
         """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
         layout.U64.pack_into(self._map, layout.MEMORY_BYTES, size)
-        layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)
+        layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
 
     def forget_copy(self) -> None:
         """Record that the snapshots are gone."""
-        # The step is stored plus one, and a stored 0 means "no snapshot".
-        self.copied(-1, 0)
+        self.copied(-1, 0)  # this step is stored as 0
 
     def begin_step(self, step: int, batch: BatchId | None) -> None:
         """Record the start of a step, which counts from 1, and its batch if that is known."""
@@ -259,14 +263,17 @@ class HeartbeatWriter:
     # Meetings and collectives
 
     def enter_meeting(self, channel: int) -> None:
-        """Record arrival at one of zrun's own exchanges. Arriving and leaving count as progress."""
+        """Record arrival at a *meeting*, one of zrun's own exchanges. Arriving and leaving count as progress.
+
+        `channel` numbers the connections that it uses. It is 0 if a rank may leave before all have arrived.
+        """
         self._meeting_thread = threading.get_ident()
         self.progressed()
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, channel)
         self.raise_flag(layout.Flag.MEETING)
 
     def leave_meeting(self, *, counts: bool) -> None:
-        """Record the end of a meeting. It `counts` as completed unless it had no channel or ended with an error."""
+        """Record the end of a meeting. It `counts` as completed unless its channel was 0 or it ended with an error."""
         self.progressed()
         self._meetings += counts
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, 0)
@@ -306,11 +313,11 @@ class HeartbeatWriter:
         self._coll_seq = 0
         self._group_seqs.clear()
         self._unfinished.clear()
-        # Clear the newest collective, the ring, and the slots of the oldest unfinished collectives.
+        # Each of these regions ends at the offset of whatever follows it in the block.
         for start, end in (
-            (layout.COLL_SEQ, layout.METRICS_LOCK),
-            (layout.RING_AT, layout.DEVICE_LOCK),
-            (layout.OLDEST_AT, layout.SIZE),
+            (layout.COLL_SEQ, layout.METRICS_LOCK),  # the fields of the newest collective
+            (layout.RING_AT, layout.DEVICE_LOCK),  # the ring
+            (layout.OLDEST_AT, layout.SIZE),  # the copies that `show_oldest` has made
         ):
             self._map[start:end] = bytes(end - start)
 
@@ -361,6 +368,8 @@ class HeartbeatWriter:
         raw = json.dumps(metrics).encode()
         if len(raw) > layout.METRICS_MAX:
             return
+
+        # The sequence lock is odd during the write.
         lock = layout.U32.unpack_from(self._map, layout.METRICS_LOCK)[0] + 1
         layout.U32.pack_into(self._map, layout.METRICS_LOCK, lock)
         self._map[layout.METRICS : layout.METRICS + len(raw)] = raw
@@ -376,6 +385,7 @@ class HeartbeatWriter:
         for _ in range(_MAX_READS):
             fields = layout.ORDER.unpack_from(self._map, layout.ORDER_AT)
             lock, kind, signal, sequence, step, confirmed, deadline = fields
+            # The agent was not writing if the sequence lock is even, and has not changed during the read.
             is_consistent = not lock & 1 and layout.U64.unpack_from(self._map, layout.ORDER_AT)[0] == lock
             if is_consistent:
                 if not kind:

@@ -33,9 +33,13 @@ SYMPTOM: Final = "the symptom was: "
 """Opens a reason that gives the original error, after the verdict has named a deeper cause."""
 DISK_IS_FULL: Final = "a disk or a quota is full"
 _RESTATEMENT: Final = re.compile(
+    # Reasons that only name the resource that ran out
     rf"^it ran out of (?:device )?memory$|^{DISK_IS_FULL}$"
+    # The endings of `explain_root_cause`, as in "rank 1 raised ValueError; nothing else failed"
     r"|; (?:nothing else failed|all failed in the same way|no other failure could be a cause)$"
+    # Reasons from `describe_secondary_failures`, as in "ranks 2-3: ended by zrun during cleanup"
     r"|^ranks? [-\d, ]+(?:: only a consequence, |: ended by zrun during cleanup)"
+    # Reasons that say which ranks waited in a collective, and which did not come
     r"|^ranks? [-\d, ]+ (?:timed out waiting|was alive and in no collective)"
 )
 

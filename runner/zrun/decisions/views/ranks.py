@@ -1,6 +1,8 @@
-"""Summarizes the packed rows of many ranks (core/ipc/rows.py) without building RankRows.
+"""Summarizes the status of many ranks, such as the step that all have reached.
 
-Every job needs this, so it does without NumPy, whose import costs more than it could save here.
+An agent reports each rank as a *row* of 64 packed bytes (core/ipc/rows.py). A *block* is the rows of one node. For
+speed, this module unpacks only the fields that it needs. It does without NumPy, whose import would cost every job more
+than it could save here.
 """
 
 import math
@@ -30,7 +32,9 @@ _STEPPING: Final = int(RowFlag.STEPPING)
 _RECORDER: Final = int(RowFlag.RECORDER)
 _IN_COLLECTIVE: Final = int(RowFlag.IN_COLLECTIVE)
 _UNSEEN: Final = int(RowFlag.UNSEEN)
+"""The rank's process has executed another program, whose progress zrun cannot see."""
 _BUSY: Final = int(RowFlag.ACTIVE | RowFlag.IO_MOVING)
+"""The rank uses files or the network, prints, or has started a child process."""
 _DONE: Final = int(Phase.DONE)
 
 
@@ -62,7 +66,10 @@ class Pace:
 
 
 def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
-    """Return (first rank, rank count) per node, using the planned count until the node reports."""
+    """Return (first rank, rank count) per node.
+
+    A node that has not reported yet is taken to follow the previous one, with its planned count.
+    """
     ranges = []
     first = 0
     for block in blocks:
@@ -97,7 +104,10 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
 
 
 def motion(blocks: Sequence[NodeRows]) -> Motion | None:
-    """Summarize the ranks that run. Return None if there are none, or if one leaves its work to other processes."""
+    """Return how far the running ranks are, how long none has made progress (`quiet_s`), and whether all are idle.
+
+    Return None if no rank runs, or if zrun cannot see the progress of one.
+    """
     steps: list[int] = []
     step_times: list[float] = []
     quiet_times: list[float] = []

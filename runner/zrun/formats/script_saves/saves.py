@@ -18,7 +18,8 @@ with `attempt`, `rank` and one of these as its `event`:
     stepped      the rank has reached the first step of its attempt
     continued    the rank has trained on after the save of `step`
 
-`save_of(entry)` is the save whose weights the file holds. It is None if that is unknown, as for a background thread.
+A SaveId is an attempt and a step. For an entry about a file, `save_of(entry)` returns the id of the save whose weights
+are in that file. It returns None if that is unknown, as when a background thread has written the file.
 """
 
 import re
@@ -40,7 +41,11 @@ _FROM_MKTEMP: Final = re.compile(r"tmp\.[A-Za-z0-9]{10}")
 
 @dataclass(eq=False)
 class Save:
-    """What the ranks wrote between two steps."""
+    """What the ranks wrote between two steps.
+
+    Say that save 20 writes `last.pt` and `step-20.pt`, and save 30 then overwrites `last.pt`. Save 20 now has only
+    `step-20.pt` in `files`, and `last.pt` in `lost`. Both stay in `layout`, which shows what a complete save has.
+    """
 
     id: SaveId
     files: dict[Path, Kind] = field(default_factory=dict)
@@ -91,11 +96,7 @@ class Save:
 
 
 def replay(entries: Sequence[Entry]) -> list[Save]:
-    """Return the saves that were made after a first step, oldest first.
-
-    A script that has loaded a save may write its files again before the next step. They are still that save's.
-    If the script deletes some of them then, the save is damaged only by the loss of a file that it has resumed from.
-    """
+    """Return the saves that were made after a first step, oldest first."""
     world_sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
     state = _Replay(world_sizes)
     for entry in entries:
@@ -106,12 +107,8 @@ def replay(entries: Sequence[Entry]) -> list[Save]:
 class _Replay:
     """Builds the saves from the ledger, one entry at a time.
 
-    Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, its owner
-    releases it. If save 20 owns the state file `model.pt`, the file leaves its `files`, and further:
-
-        save 20 itself deletes it       it leaves `layout` too, as if it had never been written
-        save 30 replaces or deletes it  it joins `lost`, so save 20 is damaged; but it stays in `layout`, which still
-                                        shows what a complete save has
+    Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, it is
+    *released*: it leaves its owner's `files`. That damages the owner, unless the owner itself has done it.
     """
 
     def __init__(self, world_sizes: dict[int, int | None]) -> None:
@@ -163,7 +160,10 @@ class _Replay:
             save.created.add(path)
 
     def _overwrite_in_set_up(self, entry: Entry, current: SaveId) -> None:
-        """Release a file that is written before the first step, unless it gets the weights of its own save again."""
+        """Release a file that is overwritten before the first step.
+
+        The exception is a script that loads a save and at once writes it again. The file is then still that save's.
+        """
         path = Path(entry["path"])
         owner = self._owners.get(path)
         if owner is not None and owner.id != save_of(entry):
@@ -206,7 +206,7 @@ class _Replay:
         if owner is None:
             return
         if owner is by:
-            owner.layout.discard(path)
+            owner.layout.discard(path)  # as if the save had never written it
         elif path in owner.state_files:
             owner.lost.add(path)
         del owner.files[path]

@@ -1,14 +1,14 @@
 """Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here.
 
-`prepare_run` does the work, under the lock of the runs directory. The origin's RunChoice has one of four meanings:
+The caller calls `prepare_run`, then `PreparedRun.start`, and follows the job. If a job file's run fails, it calls
+`hand_over`.
+
+The launch's *origin*, which is the job file or the command, chooses the run. Its RunChoice has one of four meanings:
 
     `done`           nothing is to be started
     no `folder`      create a new run
     a `folder`       continue that run, through a resume request that its next coordinator reads
     `is_submitted`   use the run for which zrun has submitted this Slurm job; it is new unless it has run before
-
-The caller then calls `PreparedRun.start`, and follows the job. If a job file's run fails, it calls `hand_over`. The
-Backend says how the agents are started, and the RunObserver connects a launch with the command above it.
 """
 
 import shutil
@@ -74,7 +74,9 @@ def prepare_run(
 ) -> PreparedRun | None:
     """Choose the run and write the job into it. Return None if the run has already succeeded. Raises UsageError.
 
-    `token` replaces the run's own, if other nodes already have it. With `is_local`, the ranks run on this machine.
+    `backend` says how the agents are started. If zrun runs a command, such as a shell script, that has made this
+    launch, `observer` tells that command of the run. `token` replaces the run's own access token, if other nodes
+    already have it. With `is_local`, the ranks run on this machine.
     """
     with ExitStack() as lock:
         lock.enter_context(runs.launch_lock(origin.runs_dir))
@@ -94,10 +96,12 @@ def prepare_run(
         else:
             spec = _continue_run(spec, origin, folder, choice)
 
-        # This must be asked before `begin`, after which the run no longer counts as waiting for this allocation.
+        # Whether the run has waited for this allocation of its own Slurm job, after a submission or a requeue. This
+        # must be asked before `slurm_runs.begin` records that the allocation has begun it.
         is_same_slurm_job = slurm_runs.is_left_to_us(folder)
         _store_job(spec, folder, backend, token)
         if isinstance(origin, Command):
+            # `unasked` means that the run continues without `--resume`, only because the command is the same.
             origin.record(folder, unasked=choice.unasked)
             slurm_runs.begin(folder)
         else:
@@ -142,9 +146,10 @@ def unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
 
 
 def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
+    """Raise UsageError if the job must not use its checkpoint folder, as when that has another run's checkpoints."""
     submission = slurm_record.read_submission(choice.folder) if choice.folder and choice.is_submitted else None
     is_submitted_resume = submission is not None and bool(submission["resumed_spec"])
-    # A resumed run may have begun with `--fresh` beside another run's checkpoints, so it gets the same exception.
+    # `--fresh` allows another run's checkpoints there. So does a resume, because its run may have begun with `--fresh`.
     allows_other_runs = origin.fresh or is_submitted_resume
     runs.check_checkpoints(
         spec.checkpoint,
@@ -173,6 +178,7 @@ def _continue_run(spec: JobSpec, origin: Origin, folder: RunFolder, choice: RunC
 
     spec = keep_seeding(spec, read_json(folder.spec_json))
     spec = same_command.continue_attempts(spec, folder, choice)
+    # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
     prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
     return spec
 
@@ -200,7 +206,8 @@ def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -
 def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_place: bool) -> None:
     """Let zrun's other commands find the run, and the command above this launch too.
 
-    With `keeps_place`, the run does not become the newest, which is the one that a plain `zrun stop` means.
+    Registering makes the run the newest, which is the one that a plain `zrun stop` means. With `keeps_place`, a run
+    that is already registered is therefore not registered again.
     """
     # The parent is the job that runs the command above this launch, if there is one. The registry calls it `host`.
     parent_job = observer.host.job if observer.host else ""
@@ -245,8 +252,11 @@ def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
         return None
 
     say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
+
+    # Delete the failed run, unless it has kept files of the user's. Under Slurm it stays too, because the command that
+    # has submitted the batch script may still be reading it.
     has_users_files = any((folder.root / "preserved").glob("*"))
-    may_be_followed = job_file.slurm is not None  # by the command that has submitted the batch script
+    may_be_followed = job_file.slurm is not None
     if not (has_users_files or may_be_followed):
         shutil.rmtree(folder.root, ignore_errors=True)
     return replace(job_file, resume=job, submission=slurm_record.read_submission(folder))

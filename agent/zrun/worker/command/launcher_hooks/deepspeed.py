@@ -22,14 +22,18 @@ from zrun.worker.command.launcher_hooks.takeover import (
 )
 
 _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
+"""torchrun replaces `${local_rank}` by each rank's own number."""
 
 
 def hook(hooks: Patches) -> None:
+    """Listen to Python's audit event `subprocess.Popen`, which comes just before a process is started."""
     hooks.listen(Guard("the take-over of this launch", warn).wrap(_on_popen))
 
 
 def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
+    """If the process is the node's first rank, run the whole launch as a job and exit, instead of starting it."""
     _executable, command, _workdir, variables = arguments
+    # Once `declined_launches` has an entry, zrun's hooks leave this launcher alone.
     if declined_launches or not variables:
         return
     is_first_rank = variables.get("LOCAL_RANK") == "0" and "CROSS_RANK" in variables
@@ -37,11 +41,15 @@ def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
         return
 
     launch = _describe_launch(command, variables)
-    declined_launches.append(launch)  # this hook must ignore the process that zrun itself starts
+    # Switch this hook off, even if the launch is taken over: it must ignore the process that zrun itself starts.
+    declined_launches.append(launch)
+
     is_even = int(variables["WORLD_SIZE"]) == int(variables["CROSS_SIZE"]) * int(variables["LOCAL_SIZE"])
     if "--bind_cores_to_rank" in sys.argv or not is_even:
+        # The first rank does not show how the others are started. Tell the user, and let DeepSpeed start them all.
         stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
         return
+
     if any(word.startswith("--enable_each_rank_log=") and not word.endswith("=None") for word in sys.argv):
         warn("--enable_each_rank_log is ignored; `zrun logs` shows the output of each rank")
     run_and_exit(launch, {name: value for name, value in variables.items() if name not in env.TORCHRUN})
@@ -59,4 +67,7 @@ def _describe_launch(command: list[str], variables: dict[str, str]) -> Launch:
     words = list(command)
     if "--no_local_rank" not in sys.argv and "--local_rank=0" in words:
         words[words.index("--local_rank=0")] = _RANK_ARGUMENT
+
+    # The ranks must start as under DeepSpeed: without torchrun's defaults for variables such as OMP_NUM_THREADS, and
+    # with any ignored signal still ignored, which torchrun's signal handlers would undo.
     return dataclasses.replace(with_program(options, words), no_defaults=[*TORCHRUNS_DEFAULTS], handles_signals=False)

@@ -1,19 +1,10 @@
-"""Runs at the start of every Python process below a command that zrun runs, and waits for it to reach a launcher.
+"""Lets zrun notice a launcher, such as torchrun, in any Python process below a command that zrun runs.
 
-A process that neither reaches one nor imports torch imports nothing more than it would have. It may be any version of
-Python, so this file keeps to the syntax that all of them have, and it must never raise.
+../injection.py puts this folder on the path, so Python imports this file at the start of each such process. The last
+lines run the user's own `sitecustomize`, if there is one, and then `_watch`, which is the entry point.
 
-Python imports this file because ../injection.py has put its folder on the path. The last lines run the user's own
-`sitecustomize`, if there is one, and then `_watch`. That hands over to zrun at once if the process is a launcher. It
-also installs `_Finder`, which does so when a launcher's package is imported later.
-
-Handing over means calling zrun.worker.command.launchers, or for the last case `_await_group`:
-
-    the process is a launcher, such as torchrun           `at_start` runs its launch as a job
-    its program imports Lightning                         `run_as_stage` runs the whole program as a job
-    it imports a launcher's package                       `watch` hooks the launchers
-    as one of srun's tasks, it imports torch.distributed  `watch` too, so that the tasks can become one job
-    a job's script has started it (ZRUN_INVITATION)       it becomes a rank of that job if it joins a process group
+A process that neither reaches a launcher nor imports torch imports nothing more than it would have. It may be any
+version of Python, so this file keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -63,7 +54,11 @@ def _await_group():
 
 
 def _is_lightning_job(words):
-    """Whether this program uses Lightning and should run as a job. A fork decides, so nothing is imported here."""
+    """Whether this program uses Lightning and should run as a job.
+
+    `words` are the interpreter's options and the script, such as ["-u", "train.py"]. The check needs zrun's modules, so
+    it runs in a forked child, and this process imports nothing.
+    """
     is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
     if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
         return False
@@ -78,7 +73,8 @@ def _is_lightning_job(words):
     # This is the child. Its exit status is the answer, and 0 means yes.
     status = 1
     try:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # what is wrong is reported at a launch
+        # Discard stderr. If zrun cannot be imported, `_call` warns of that once the process reaches a launcher.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
         sys.path.append(_RANK_PATH)
         status = int(not __import__("zrun.worker.command.lightning_scripts", fromlist=["is_job"]).is_job(words))
     finally:
@@ -93,15 +89,19 @@ class _Finder:
         self._noticed = False
 
     def find_spec(self, name, _path=None, _target=None):
+        # The tasks of srun have no launcher, but can become one job when they create their first process group.
         may_join_tasks = name == "torch.distributed" and os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
         if (name in _PACKAGES or may_join_tasks) and not self._noticed:
             self._noticed = True
-            _call("watch", self._workdir)
+            _call("watch", self._workdir)  # hooks the launchers
+
+        # ZRUN_INVITATION means that a job's script has started this process, which may become a rank of that job.
         if name == "torch.distributed" and os.path.exists(os.environ.get("ZRUN_INVITATION", "")):
             _await_group()
 
 
 def _watch():
+    """Watch this process's later imports. If it is a launcher or a Lightning script, hand over to zrun at once."""
     command_folder = os.environ.get("ZRUN_COMMAND_DIR", "")
     if not os.path.isdir(command_folder):  # the command has ended, or runs on another node
         return
@@ -118,9 +118,9 @@ def _watch():
     # Some tools use a launcher for several GPUs, but run their training file directly for one GPU. The file
     # `dispatched` announces such a process, which is to run as a job too.
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
-        _call("at_start", words)
+        _call("at_start", words)  # runs the launch as a job
     if not is_launcher and _is_lightning_job(words):
-        _call("run_as_stage")
+        _call("run_as_stage")  # runs the whole program as a job
 
 
 # Step out of the way, so that importing `sitecustomize` again finds the next module of that name.

@@ -1,6 +1,8 @@
 """Chooses an address for each node of an attempt on a network that all of them share.
 
 An agent on the coordinator's host may have joined over loopback, where other nodes cannot reach it.
+
+A node reports its `address`, and its `networks` by interface, such as {"eth0": "10.0.0.5/24"}.
 """
 
 from collections.abc import Mapping, Sequence
