@@ -544,7 +544,7 @@ class Agent:
     def _store_credential(self, credential: str) -> None:
         self._client.token = credential
         try:
-            self._credential.given(credential)
+            self._credential.store(credential)
         except OSError as error:
             why = "the agent will need a new join token after a restart"
             self._log.warning("cannot store node credential", error=str(error), why=why)

@@ -28,7 +28,7 @@ class Parts:
         self.consensus = consensus
         self.count = consensus.world_size if count is None else count
         self.own = range(consensus.rank, self.count, consensus.world_size)
-        self._rounds = range(0, self.count, consensus.world_size)
+        self._round_starts = range(0, self.count, consensus.world_size)
         """The first part of each round."""
 
     def collect(self, values: Sequence[Any]) -> list[Any]:
@@ -37,7 +37,7 @@ class Parts:
         The other ranks get a list of None. Equal values of one round arrive as the same object.
         """
         collected: list[Any] = []
-        for index in range(len(self._rounds)):
+        for index in range(len(self._round_starts)):
             collected += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
         return collected[: self.count]
 
@@ -56,7 +56,7 @@ class Parts:
                 answers = [{_FAILED: describe_error(error)}] * self.consensus.world_size
 
         received = []
-        for start in self._rounds:
+        for start in self._round_starts:
             received.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))
             if isinstance(received[-1], dict) and _FAILED in received[-1]:
                 raise CheckpointError(received[-1][_FAILED])

@@ -94,8 +94,14 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
     if fenced_by:
         yield Command("fenced", who=fenced_by)
 
-    stays_finished = job.state is JobState.SUCCEEDED and (relaunched or just_finished) and not options.get("resume")
-    if "step" in options or (job.over and not stays_finished) or changed:
+    # The journal is written before verdict.json, so a job that the launch took for interrupted may in fact have
+    # succeeded. It is then not run again, unless the request's key "resume" says what to resume from.
+    seemed_interrupted = relaunched or just_finished
+    stays_finished = job.state is JobState.SUCCEEDED and seemed_interrupted and not options.get("resume")
+
+    # A job that was only interrupted goes on by itself, without this command.
+    is_rollback = "step" in options
+    if is_rollback or (job.over and not stays_finished) or changed:
         yield Command("resume", who="launch", options=options)
 
 

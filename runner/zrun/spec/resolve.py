@@ -33,40 +33,54 @@ def expand_variables(
 ) -> tuple[MappingNode, dict[str, str]]:
     """Return the expanded tree and the job's whole environment. `given` holds the `-e` values, which win.
 
-    `caller` is the environment of the user's shell. A value in `env` is expanded according to its quotes:
+    `caller` is the environment of the user's shell.
+    """
+    variables = Variables({**caller, **given}, list_secrets(root))
+    # `env` comes first, because the other fields may refer to its variables.
+    if isinstance(block := root.get("env"), MappingNode):
+        root = _replace_value(root, block, _expand_env(block, variables, given, notify, problems), "env")
+
+    expanded = _expand(root, JOB, variables, "", problems)
+    assert isinstance(expanded, MappingNode)
+    return expanded, variables.values
+
+
+def _expand_env(
+    block: MappingNode,
+    variables: Variables,
+    given: Mapping[str, str],
+    notify: Callable[[str], None],
+    problems: Problems,
+) -> MappingNode:
+    """Return the `env` block with its values expanded from top to bottom, and add them to `variables`.
+
+    Whether a value is expanded depends on its quotes:
 
         none     always, with a notice if it takes something from the shell
         double   only if it refers to nothing but the job's own variables
         single   never
     """
-    variables = Variables({**caller, **given}, list_secrets(root))
-    # `env` comes first, in its order, because the other fields may refer to its variables.
-    if isinstance(block := root.get("env"), MappingNode):
-        job_variables = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
-        constants = {name: text for name, text in job_variables.items() if "$" not in text and "~" not in text}
-        variables.values |= {**constants, **given}  # these may be used above their definition
+    job_variables = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
+    constants = {name: text for name, text in job_variables.items() if "$" not in text and "~" not in text}
+    variables.values |= {**constants, **given}  # these may be used above their definition
 
-        pairs = []
-        for key, value in block.pairs:
-            expanded = _expand(value, None, variables, f"env.{key.text}", problems)
+    pairs = []
+    for key, value in block.pairs:
+        name = key.text
+        expanded = _expand(value, None, variables, f"env.{name}", problems)
+        if isinstance(value, Scalar) and _text(expanded) != value.text:
             # A reference to the variable itself, as in `PATH: $PATH:/x`, also takes its value from the shell.
-            if (
-                isinstance(value, Scalar)
-                and _text(expanded) != value.text
-                and _refers_to_caller(value.text, (job_variables.keys() - {key.text}) | given.keys())
-            ):
-                if value.quoted:
-                    notify(f"env.{key.text} is quoted, so it is passed as written; remove the quotes to expand it")
-                    expanded = value
-                else:
-                    notify(f"env.{key.text} is expanded from your shell and stored; list a secret under `secrets`")
-            variables.values[key.text] = given.get(key.text, _text(expanded))
-            pairs.append((key, expanded))
-        root = _replace_value(root, block, MappingNode(block.span, pairs), "env")
+            job_names = (job_variables.keys() - {name}) | given.keys()
+            uses_shell = _refers_to_caller(value.text, job_names)
+            if uses_shell and value.quoted:
+                notify(f"env.{name} is quoted, so it is passed as written; remove the quotes to expand it")
+                expanded = value
+            elif uses_shell:
+                notify(f"env.{name} is expanded from your shell and stored; list a secret under `secrets`")
 
-    expanded = _expand(root, JOB, variables, "", problems)
-    assert isinstance(expanded, MappingNode)
-    return expanded, variables.values
+        variables.values[name] = given.get(name, _text(expanded))
+        pairs.append((key, expanded))
+    return MappingNode(block.span, pairs)
 
 
 def list_secrets(root: MappingNode) -> list[str]:
@@ -99,11 +113,17 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
     try:
         if isinstance(kind, RunLine):
             return _to_node(read_words(node, variables), node.span)
+
         single_quoted = node.span.source.text.startswith("'", node.span.start)
-        verbatim = single_quoted or not node.text.isprintable() or (kind is not None and kind.verbatim)
-        text = node.text if verbatim else variables.expand(node.text)
+        is_free_text = kind is not None and kind.verbatim  # such as the shell commands of `setup`
+        if single_quoted or not node.text.isprintable() or is_free_text:
+            text = node.text
+        else:
+            text = variables.expand(node.text)
+        if kind is None:
+            text = check_length(text)  # an environment variable has a maximum length
         # `quoted` keeps a result such as "" from counting as a missing value.
-        return replace(node, text=check_length(text) if kind is None else text, quoted=True)
+        return replace(node, text=text, quoted=True)
     except Wrong as wrong:
         problems.add(node.span, f"{path}: {wrong.message}", suggestion=wrong.suggestion)
         return Scalar(node.span, "invalid")  # a placeholder, so that the error is reported only once
@@ -175,14 +195,20 @@ def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdi
     if own_setup is BAD:
         return root  # reported with the other fields
 
-    # The braces make the job's setup one operand of `&&`. The line break ends any comment in its last line.
-    commands = [f"{{ {own_setup}\n}}"] if own_setup else []
     new_fields = {}
     if new_workdir is not None:
         new_fields["workdir"] = str(translation.workdir)
-        commands = [f"cd {shlex.quote(str(workdir))}", *commands] if own_setup else []
+        # A relative path to the interpreter still starts at the old workdir.
         if "/" in (python := _text(root.get("python"))):
             new_fields["python"] = str(workdir / python)
+
+    # The job's own setup runs in the old workdir, and the wrapper in the new one.
+    commands = []
+    if own_setup:
+        if new_workdir is not None:
+            commands.append(f"cd {shlex.quote(str(workdir))}")
+        # The braces make the job's setup one operand of `&&`. The line break ends any comment in its last line.
+        commands.append(f"{{ {own_setup}\n}}")
     if wrapper is not None:
         if own_setup:
             commands.append(f"cd {shlex.quote(str(translation.workdir))}")

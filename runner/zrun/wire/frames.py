@@ -25,7 +25,7 @@ LARGEST_UP: Final = 4 << 20
 
 _REPORT: Final = b"\xc1"
 """Marks a report frame; msgpack never uses this byte as a type marker."""
-_SIZE: Final = 4
+_LENGTH_BYTES: Final = 4
 _encoder = msgspec.msgpack.Encoder()
 _up: msgspec.msgpack.Decoder[Hello | Lines | Secrets | Examined | Profiled] = msgspec.msgpack.Decoder(
     Hello | Lines | Secrets | Examined | Profiled
@@ -39,7 +39,7 @@ def encode(message: Up | Down) -> bytes:
     if not isinstance(message, NodeReport):
         return _encoder.encode(message)
     stable, beat = split_report(message)
-    return b"".join((_REPORT, len(stable).to_bytes(_SIZE), stable, beat))
+    return b"".join((_REPORT, len(stable).to_bytes(_LENGTH_BYTES), stable, beat))
 
 
 def decode_up(frame: bytes) -> Up:
@@ -69,7 +69,7 @@ class UpReader:
         try:
             if not frame.startswith(_REPORT):
                 return _up.decode(frame)
-            begin = len(_REPORT) + _SIZE
+            begin = len(_REPORT) + _LENGTH_BYTES
             end = begin + int.from_bytes(frame[len(_REPORT) : begin])
             report = decode_report(frame[begin:end], frame[end:])
         except _DECODE_ERRORS as error:

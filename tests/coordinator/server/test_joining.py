@@ -80,7 +80,7 @@ def test_an_agent_keeps_its_credential_across_restarts_until_there_is_a_newer_to
     file.write_text("zrun-join-1\n")
     credential = Credential(lambda: file, "n1")
     assert credential.token() == "zrun-join-1"
-    credential.given("zrun-node-n1.x")
+    credential.store("zrun-node-n1.x")
     assert Credential(lambda: file, "n1").token() == "zrun-node-n1.x"
     assert Credential(lambda: file, "n2").token() == "zrun-join-1"
     kept = file.with_name("token.n1")

@@ -172,7 +172,9 @@ def _extrapolate(rises: list[int]) -> float:
 
     For example, rises of 8, 4, 2 and 1 have the ratio 1/2, and 1/2 + 1/4 + ... = 1 is still to come.
     """
+    # Compare the later half of the rises with the earlier half, which is less noisy than comparing neighbours. In the
+    # example, that gives (2 + 1) / (8 + 4) = 1/4 over a distance of two rises, and so 1/2 from one rise to the next.
     half = len(rises) // 2
-    # The ratio of one rise to the previous one, from two halves that begin `len(rises) - half` rises apart.
-    ratio: float = (sum(rises[-half:]) / sum(rises[:half])) ** (1 / (len(rises) - half))
+    distance = len(rises) - half
+    ratio: float = (sum(rises[-half:]) / sum(rises[:half])) ** (1 / distance)
     return rises[-1] * ratio / (1 - ratio) if ratio < 1 else math.inf

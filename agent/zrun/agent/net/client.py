@@ -36,9 +36,9 @@ from zrun.wire.report import Up
 _NO_PROXY: Final[dict[str, Any]] = {"proxy": None} if "proxy" in inspect.signature(connect).parameters else {}
 """Before version 15, websockets has no such option, and uses no proxy."""
 LARGEST_DOWN: Final = 8 << 20
-RETRY_S: Final = (0.1, 2.0)
-"""The shortest and the longest pause before a new connection."""
-EVERY_S: Final = 1.0
+MIN_RETRY_S: Final = 0.1
+MAX_RETRY_S: Final = 2.0
+REPORT_INTERVAL_S: Final = 1.0
 ADDRESS_POLL_S: Final = 0.05
 """Poll interval for the coordinator's address file. It is short because every launch waits for it."""
 MIN_REPORT_GAP_S: Final = 0.02
@@ -146,15 +146,16 @@ class CoordinatorClient:
             outcome: _Outcome = await retrying(self._connect)
             if outcome is _Outcome.REJECTED:
                 return
-            await asyncio.sleep(_add_jitter(RETRY_S[0]))
+            await asyncio.sleep(_add_jitter(MIN_RETRY_S))
 
     def close(self) -> None:
         """Call after `run` has ended."""
         self._storage.close()
 
     def _backoff_s(self, state: RetryCallState) -> float:
-        longest_s = min(RETRY_S[1], self.beat_s or RETRY_S[1])
-        return _add_jitter(wait_exponential(multiplier=RETRY_S[0], max=longest_s)(state))
+        """Return the pause after a failed connection: about 0.1 s, 0.2 s, 0.4 s and so on, up to the cap."""
+        longest_s = min(MAX_RETRY_S, self.beat_s or MAX_RETRY_S)
+        return _add_jitter(wait_exponential(multiplier=MIN_RETRY_S, max=longest_s)(state))
 
     async def _connect(self) -> _Outcome:
         """Open one connection and use it until it closes."""
@@ -220,7 +221,8 @@ class CoordinatorClient:
     async def _send(self, socket: ClientConnection) -> None:
         while True:
             try:
-                async with asyncio.timeout(self.beat_s or EVERY_S):  # wait_for can swallow a cancellation in 3.11
+                # `asyncio.wait_for` is avoided, because it can swallow a cancellation in Python 3.11.
+                async with asyncio.timeout(self.beat_s or REPORT_INTERVAL_S):
                     await self._changed.wait()
             except TimeoutError:
                 pass  # nothing changed; send a periodic report
@@ -345,7 +347,7 @@ class Credential:
             pass  # the usual case: no credential was issued
         return self._issued or path.read_text().strip()
 
-    def given(self, credential: str) -> None:
+    def store(self, credential: str) -> None:
         """Store the credential that the coordinator has issued. On OSError it is still used until the agent exits."""
         self._issued = credential
         write_bytes(self._stored_path(self._token_file()), credential.encode() + b"\n")

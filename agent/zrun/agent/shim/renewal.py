@@ -40,8 +40,10 @@ class LeaseRenewer:
         self._clock.tick(now)
         self._endpoint = state["endpoint"]
         self._guard.lease_s = state["lease_s"]
-        # The guard runs on a clock without the shim's own stalls, so the lease's start is converted by its age.
-        self._guard.agent_seen(self._clock.time, self._clock.time - (now - state["began"]))
+
+        # The agent gives the lease's start in monotonic time, which must be converted to the guard's clock.
+        lease_age_s = now - state["began"]
+        self._guard.agent_seen(self._clock.time, began=self._clock.time - lease_age_s)
 
     def poll(self) -> float:
         """Renew the lease if due. Return 0 while the ranks may run, or else the seconds of the limit that ran out."""

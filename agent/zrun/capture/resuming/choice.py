@@ -42,7 +42,12 @@ def has_own_checkpoint(tracker: Tracker) -> bool:
         if newest is None or newest.is_export:
             return False
         is_given_up = any(entry["event"] == OPTION_GIVEN_UP for entry in tracker.entries)
-        return tracker.resumption.has_resumed() or (tracker.handover.describe_restart() is not None and not is_given_up)
+        return tracker.resumption.has_resumed() or (_can_pass_checkpoint(tracker) and not is_given_up)
+
+
+def _can_pass_checkpoint(tracker: Tracker) -> bool:
+    """Whether zrun knows how to make a restarted script load its checkpoint, as by setting its `--resume` option."""
+    return tracker.handover.describe_restart() is not None
 
 
 class SourceChoice(NamedTuple):
@@ -57,17 +62,19 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> S
     with tracker.paused():
         checkpoint = tracker.handover.newest
         has_loaded = tracker.resumption.has_resumed()
-    needs_restart = checkpoint is not None and tracker.handover.describe_restart() is not None and not has_loaded
+    needs_restart = checkpoint is not None and _can_pass_checkpoint(tracker) and not has_loaded
 
     if state is None:
-        return SourceChoice("none was left", needs_restart)
-    if checkpoint is None or not has_own_checkpoint(tracker) or tracker.rank.settings.rollback_step is not None:
-        return SourceChoice()
+        return SourceChoice(objection="none was left", needs_restart=needs_restart)
+    if checkpoint is None or not has_own_checkpoint(tracker):
+        return SourceChoice(objection=None)
+    if tracker.rank.settings.rollback_step is not None:
+        return SourceChoice(objection=None)  # the job goes back on purpose, so a newer checkpoint must not win
 
     # zrun's state wins, unless the script's checkpoint is so much newer that catching up would take too long.
     repeated_steps = checkpoint.step - state["step"]
     if repeated_steps <= FEW_STEPS or repeated_steps * state["position"]["step_s"] <= WORTH_REPEATING_S:
-        return SourceChoice()
+        return SourceChoice(objection=None)
 
     if needs_restart:
         with tracker.paused():

@@ -64,8 +64,7 @@ class LoopComponents(TrainState):
         "storage TENSOR" for that tensor's memory.
         """
         objects: dict[str, Any] = {}
-        # TrainState's `_named` indexes each model's modules and tensors again, and returns those indexes.
-        for component, index in self._named().items():
+        for component, index in self._reindex().items():
             for name, module in (index.modules | index.wrappers).items():
                 objects[f"module {component}/{name}"] = module
         objects |= {f"optimizer {name}": optimizer for name, optimizer in with_nested(self.optimizers).items()}
@@ -98,13 +97,13 @@ class LoopComponents(TrainState):
     def remember(self) -> Loaded:
         """Return what `undo_prologue` needs. Call it after a restore, and before the prologue."""
         # Called for its effect: it reshards the models, and indexes their tensors again.
-        self._named()
+        self._reindex()
         return Loaded(self._checksums(), {name: buffer.detach().clone() for name, buffer in self._buffers().items()})
 
     def undo_prologue(self, loaded: Loaded) -> None:
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
         # The prologue may have unsharded or replaced tensors, so index them again.
-        self._named()
+        self._reindex()
         now = self._checksums()
         buffers = self._buffers()
         changed = [name for name in loaded.checksums | now if now.get(name) != loaded.checksums.get(name)]

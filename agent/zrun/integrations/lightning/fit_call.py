@@ -145,7 +145,9 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
     """
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
-        if (fit := fit_of(trainer)).checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested):
+        fit = fit_of(trainer)
+        is_chosen_by_zrun = fit.checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested)
+        if is_chosen_by_zrun:
             states = connector._loaded_checkpoint.get("callbacks") or {}  # noqa: SLF001 - it has no public name
             for callback in filter(moved_folder.is_model_checkpoint, trainer.callbacks):
                 if callback.state_key in states:

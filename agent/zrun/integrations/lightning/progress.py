@@ -72,7 +72,8 @@ class _Progress:
     def dispatch(self, original: Callable[..., Any], /, trainer: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
         """Wrap the function by which Lightning calls a hook of all callbacks, and run zrun's handler first."""
         is_outermost = id(trainer) not in self._callbacks
-        is_trial = self._callbacks.setdefault(id(trainer), trainer.callbacks) is not trainer.callbacks
+        original_callbacks = self._callbacks.setdefault(id(trainer), trainer.callbacks)
+        is_trial = trainer.callbacks is not original_callbacks
         try:
             if not is_trial and hook_name in self._handlers:
                 self._handlers[hook_name](trainer)

@@ -172,11 +172,12 @@ def _describe(module: Any, trained: set[int]) -> _Model:
         name: parameter for name, parameter in index.parameters.items() if id(parameter) not in index.segments
     }
     tensors |= {f"partition {number}": partition.tensor for number, partition in enumerate(index.partitions)}
-    is_trained = bool(index.adapters) or not trained.isdisjoint(map(id, index.parameters.values()))
-    class_name = type(index.modules[""]).__name__
-    return _Model(
-        class_name if is_trained else f"{UNTRAINED}{class_name}", tensors | index.buffers, index.buffers.keys()
-    )
+
+    has_engine = bool(index.adapters)
+    is_trained = has_engine or not trained.isdisjoint(map(id, index.parameters.values()))
+    class_name = type(index.modules[""]).__name__  # the root module, inside any wrappers
+    label = class_name if is_trained else f"{UNTRAINED}{class_name}"
+    return _Model(label, tensors | index.buffers, index.buffers.keys())
 
 
 def _plain_parts(name: str, tensor: Any) -> Iterator[tuple[str, torch.Tensor | None]]:

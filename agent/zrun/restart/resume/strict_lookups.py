@@ -27,26 +27,32 @@ def until_first_step(rank: RankContext, checkpoint: str) -> Iterator[None]:
         yield
         return
 
-    def checking(has_kind: Callable[[int], bool]) -> Callable[..., bool]:
-        def look_up(original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
-            answer = original(*args, **kwargs)
-            path = args[0] if args else None
-            if answer or not isinstance(path, str) or not Path(path).is_relative_to(checkpoint):
-                return answer
-            status = reads.insist(path, lambda: reads.find_status(Path(path)))
-            return status is not None and has_kind(status.st_mode)
-
-        return look_up
-
     def end(_step: int = 0) -> None:
         hooks.remove()
         with suppress(ValueError):  # it has ended before
             rank.step_listeners.remove(end)
 
-    hooks.around("path.isfile", checking(S_ISREG), on=os.path)
-    hooks.around("path.isdir", checking(S_ISDIR), on=os.path)
+    hooks.around("path.isfile", _strict_lookup(checkpoint, S_ISREG), on=os.path)
+    hooks.around("path.isdir", _strict_lookup(checkpoint, S_ISDIR), on=os.path)
     rank.step_listeners.append(end)
     try:
         yield
     finally:
         end()
+
+
+def _strict_lookup(checkpoint: str, has_kind: Callable[[int], bool]) -> Callable[..., bool]:
+    """Return the hook for `isfile` or `isdir`. `has_kind` is the matching test of a file's mode."""
+
+    def look_up(original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
+        answer = original(*args, **kwargs)
+        path = args[0] if args else None
+        if answer or not isinstance(path, str) or not Path(path).is_relative_to(checkpoint):
+            return answer
+
+        # The status is None only if the path is really absent. After any other error, `insist` tries again, and raises
+        # UnreadableError if the storage still fails.
+        status = reads.insist(path, lambda: reads.find_status(Path(path)))
+        return status is not None and has_kind(status.st_mode)
+
+    return look_up

@@ -91,7 +91,9 @@ class Appends:
         if at_boundary or started_at < self._next_poll_at:
             return
         training = training_of(self._rank)
-        if training.uses_session or training.step or len(self._seen_base_names) > _MAX_REPORTED:
+        if training.uses_session or training.step:
+            return  # `warn_of_rerun` is only for jobs that take no steps
+        if len(self._seen_base_names) > _MAX_REPORTED:
             return
 
         with suppress(OSError):  # no descriptor is left for the listing

@@ -91,9 +91,10 @@ class AttributeState:
         self._resumed_hook_counts: dict[str, int] | None = None
         """How many hooks were registered at the end of the restore."""
 
-        survey = self._saver.take_baseline(
-            lambda path, tensors: _is_small(tensors) and not path.startswith(f"{data}."), by_hook=False
-        )
+        def is_saved_unchanged(path: str, tensors: list[torch.Tensor]) -> bool:
+            return _is_small(tensors) and not path.startswith(f"{data}.")
+
+        survey = self._saver.take_baseline(is_saved_unchanged, by_hook=False)
         self._outlines = self._outline(survey)
         self.unsavable_reason = self._unsavable.reason_to_give_up
         """Names a value that the framework's checkpoint restores, but that zrun cannot save, or is None.
@@ -102,20 +103,21 @@ class AttributeState:
         """
 
     def training_began(self) -> None:
-        """Call after start hooks that ran on restored weights. Their new tensors get saved, but not plain values."""
-        self._start_hooks_ran(lambda _, tensors: bool(tensors))
+        """Call after start hooks that ran on restored weights. Of the values that they set, save those with tensors."""
+        self._start_hooks_ran(is_saved_unchanged=lambda _path, tensors: bool(tensors))
 
     def epoch_began(self) -> None:
         """Call after an epoch's start hooks. Save all values that they have set in the first epoch."""
         if not self._has_begun_epoch:
             self._has_begun_epoch = True
             self._unsavable.reports_risks = True
-            self._start_hooks_ran(lambda *_: True)
+            self._start_hooks_ran(is_saved_unchanged=lambda _path, _tensors: True)
 
-    def _start_hooks_ran(self, saves: SaveRule) -> None:
+    def _start_hooks_ran(self, is_saved_unchanged: SaveRule) -> None:
+        """Add what the hooks have set to the baseline. The rule picks the values to save even if they never change."""
         built = self._restoration.built if self._restoration is not None else set()
         try:
-            self._saver.take_baseline(saves, by_hook=True, built_by_restore=built)
+            self._saver.take_baseline(is_saved_unchanged, by_hook=True, built_by_restore=built)
         finally:
             self.unsavable_reason = self._unsavable.reason_to_give_up
 
@@ -175,8 +177,11 @@ class AttributeState:
         restoration = self._restoration
         if restoration is None or restoration.is_over:
             return
+
         saver = self._saver
-        saver.paths_to_save |= restoration.apply(set_up=saver.left_to_hooks | saver.paths_to_save, final=final)
+        set_by_this_process = saver.left_to_hooks | saver.paths_to_save
+        # What has been restored must also be in every later save, even if it never changes again.
+        saver.paths_to_save |= restoration.apply(set_up=set_by_this_process, final=final)
         if final:
             self.restored = {}
             self._resumed_hook_counts = hook_counts.count_hooks(self._finder)
@@ -198,7 +203,8 @@ class AttributeState:
         if restoration is None:
             attribute_record.write([], {}, unseen)
         else:
-            attribute_record.write(sorted(restoration.restored), restoration.left | restoration.problems, unseen)
+            not_restored = restoration.left | restoration.problems
+            attribute_record.write(sorted(restoration.restored), not_restored, unseen)
 
 
 def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:

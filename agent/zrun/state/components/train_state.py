@@ -94,7 +94,7 @@ class TrainState:
 
         self._indexes: dict[str, ModuleIndex] = {}
         self._engines = EngineState({})
-        models = self._named()
+        models = self._reindex()
 
         named_optimizers = _by_name("optimizer", optimizers)
         stateful = _by_name("scheduler", schedulers) | _by_name("scaler", scalers)
@@ -159,9 +159,9 @@ class TrainState:
         self._initial.rename(rename)
         for ddp in self._ddp:
             ddp.name = rename(ddp.name)
-        self._named()  # renews the indexes under the new names
+        self._reindex()
 
-    def _named(self) -> dict[str, ModuleIndex]:
+    def _reindex(self) -> dict[str, ModuleIndex]:
         """Index the models and their engines anew, and return the indexes by component."""
         for model in self.models.values():
             for module in model.modules():
@@ -185,7 +185,7 @@ class TrainState:
 
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
         """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
-        models = self._named()
+        models = self._reindex()
         self._engines.apply_casts()  # an engine may have put off a cast of the weights
         shards: list[Shard] = []
         values: dict[str, Any] = {}
@@ -236,11 +236,11 @@ class TrainState:
     def frozen_shards(self) -> list[Shard]:
         """Return the shards from `flatten` that no optimizer updates: frozen parameters, buffers, and their scales."""
         shards: list[Shard] = []
-        for component, model in self._named().items():
+        for component, model in self._reindex().items():
             if is_quantized(model):
                 save_custom(component, model, custom_modules(component, model), shards, values={})
             trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
-            shards += model_shards(component, model, trained)
+            shards += model_shards(component, model, without=trained)
         return shards
 
     def _flatten_others(self) -> tuple[list[Shard], dict[str, Any]]:
@@ -319,7 +319,7 @@ class TrainState:
 
     def layout(self) -> Layout:
         """Return the structure that a compatible checkpoint must have."""
-        models = self._named()
+        models = self._reindex()
         return Layout(
             models=list(self.models),
             stateful={name: _kind(value) for name, value in self.stateful.items()},
@@ -330,7 +330,10 @@ class TrainState:
             optimizers={name: get_class_name(optimizer) for name, optimizer in self.optimizers.items()},
             groups={state.name: state.initial_names() for state in self._optimizer_set().states()},
             lazy=frozenset(
-                name for pair in models.items() for name, tensor in tensors_of(*pair).items() if is_lazy(tensor)
+                name
+                for component, model in models.items()
+                for name, tensor in tensors_of(component, model).items()
+                if is_lazy(tensor)
             ),
         )
 
@@ -341,7 +344,7 @@ class TrainState:
 
         Raises CheckpointError or OSError. The state is then partly loaded and must be reloaded from another source.
         """
-        models = self._named()
+        models = self._reindex()
         self._engines.apply_casts()
         source.model_device = self._model_device()
 
@@ -482,7 +485,8 @@ def _check_unique_names(shards: Sequence[Shard]) -> None:
         return
     seen: set[tuple[str, tuple[int, ...]]] = set()
     for shard in shards:
-        place = shard.name, shard.offsets if any(shard.offsets) else ()
+        offsets = shard.offsets if any(shard.offsets) else ()  # so that (0,) and (0, 0) count as equal
+        place = (shard.name, offsets)
         if place in seen:
             raise CheckpointError(f"two tensors are both called {shard.name}")
         seen.add(place)

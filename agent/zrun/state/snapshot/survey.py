@@ -83,7 +83,9 @@ class SnapshotSurvey:
         """
         local = self._local
         slots = dict(local.by_rank.get(key, {}))
-        index = SnapshotIndex({key: slots}, local.files, dict(local.worlds), set(local.sparse))
+        index = SnapshotIndex(
+            by_rank={key: slots}, files=local.files, worlds=dict(local.worlds), sparse=set(local.sparse)
+        )
         copies = [(node, copy) for node, listing in self._listings.items() for copy in listing.copies]
 
         with SnapshotFiles({}) as files:

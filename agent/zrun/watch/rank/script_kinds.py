@@ -35,18 +35,19 @@ class ScriptKinds:
         self._kinds = Script(0)
         """The flags of the kinds that `add` has named so far."""
         self._steps = 0
-        self._has_warned = rank.rank != 0 or not rank.settings.limited_fields
+        self._is_done = rank.rank != 0 or not rank.settings.limited_fields
+        """No warning is left to give. Only rank 0 warns, and only if the job sets such fields."""
 
     def watch(self) -> None:
-        """Follow the script. Call it before that is loaded."""
-        if not self._has_warned:
+        """Begin to count the steps. Call this before the script is loaded."""
+        if not self._is_done:
             self._rank.step_listeners.append(self._count_step)
 
     def add(self, kind: Script) -> None:
         self._kinds |= kind
 
     def _count_step(self, _step: int) -> None:
-        if self._has_warned:
+        if self._is_done:
             return
         self._steps += 1
         may_warm_up = self._steps <= _WARM_UP_STEPS and any(name in sys.modules for name in _LOOP_MODULES)
@@ -54,13 +55,14 @@ class ScriptKinds:
             self.warn()
 
     def warn(self) -> None:
-        """Warn, unless that was done. The launches of a command are jobs of their own, and warn by themselves."""
+        """Warn of the fields that have no effect on the kinds found so far, unless that was done."""
         rank = self._rank
-        if self._has_warned or rank.child:
+        if self._is_done or rank.child:  # a forked child, such as a loader worker, leaves it to the rank
             return
+        # This rank runs a command that has only launched trainings. Those are jobs of their own, and warn themselves.
         if not self._steps and rank.command is not None and rank.command.has_launched():
             return
-        self._has_warned = True
+        self._is_done = True
 
         if self._kinds:
             kinds = self._kinds

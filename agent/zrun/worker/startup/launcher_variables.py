@@ -73,9 +73,12 @@ def apply(rank: RankContext) -> None:
         store.address = env.get("MASTER_ADDR")
         store.port = int(env.get("MASTER_PORT") or 0)
         store.is_private = rank.world_size == 1
-    # So far, the script has set none of the launcher's variables.
-    names = [name for name in env.snapshot() if name in env.TORCHRUN or name.startswith("TORCHELASTIC_")]
-    _scripts_own.update(dict.fromkeys([*names, *_applied.keys() & {_NCCL_ERRORS}]))
+
+    launcher_names = [name for name in env.snapshot() if name in env.TORCHRUN or name.startswith("TORCHELASTIC_")]
+    if _NCCL_ERRORS in _applied:
+        launcher_names.append(_NCCL_ERRORS)
+    # So far, the script has set none of them.
+    _scripts_own.update(dict.fromkeys(launcher_names, None))
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
@@ -89,7 +92,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 
     def setdefault(original: Callable[..., Any], environment: Any, key: Any, value: Any) -> Any:
         # The launcher's value makes this call do nothing, but under `python` it would have set the variable.
-        if isinstance(value, str) and _scripts_own.get(key, "") is None:
+        if isinstance(value, str) and key in _scripts_own and _scripts_own[key] is None:
             _scripts_own[key] = value
         return original(environment, key, value)
 

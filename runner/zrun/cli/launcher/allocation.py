@@ -131,8 +131,10 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
             f"placement.labels cannot be used with --on {on}, where nodes have no labels", "--set placement.labels={}"
         )
     if on == "slurm":
+        coordinator_host = _first_node()
+        agent_prefix = command(agents) if agents else tuple(shlex.split(AGENTS))  # by default, srun with its options
         # `term_stops` makes zrun ask Slurm at a SIGTERM whether the job was cancelled or preempted.
-        return Backend(_first_node(), command(agents) if agents else tuple(shlex.split(AGENTS)), term_stops=True)
+        return Backend(host=coordinator_host, agents=agent_prefix, term_stops=True)
 
     if on == "ssh":
         from zrun.launch.supervisor import ssh
@@ -150,20 +152,22 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
         return Backend(coordinator_host, hosts=tuple(hosts))
 
     if agents:
-        return Backend(find_local_address(ANYWHERE), command(agents))
-    return Backend(_only_node())
+        return Backend(host=find_local_address(ANYWHERE), agents=command(agents))
+    return Backend(host=_only_node())
 
 
 def restore_backend(folder: RunFolder) -> Backend:
     """Return the backend for a resumed run. Raises UsageError for a Slurm run outside an allocation."""
     previous = read(folder)
-    # The run had one machine, which need not be this one.
-    if previous == Backend(previous.host):
-        return Backend(_only_node())
-    # Only a run under Slurm has `term_stops`.
-    if not previous.term_stops:
+    had_one_local_agent = previous == Backend(host=previous.host)  # all other fields have their defaults
+    if had_one_local_agent:
+        return Backend(host=_only_node())  # the run may have moved to another machine
+
+    ran_on_slurm = previous.term_stops
+    if not ran_on_slurm:
         return previous
-    # A fixed port means that each node has joined with a command of its own.
+
+    # The coordinator has a fixed port only if the other nodes join by themselves. zrun cannot start those again.
     if previous.port:
         # The 2 stands for "several nodes", for the wording of the hint.
         raise UsageError(f"srun started {folder.job} with a command on each node", repeat_command(folder.job, 2))

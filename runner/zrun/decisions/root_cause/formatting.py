@@ -93,11 +93,15 @@ def describe_out_of_memory(cause: Failure) -> str:
         figures = parse_figures(cause.message or "")
         return figures.describe() if figures is not None else "it ran out of device memory"
 
-    by_kernel = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in (cause.message or ""))
-    by_kernel = by_kernel or "killed by signal: Killed" in (cause.message or "")
-    text = "the kernel's OOM killer killed it" if by_kernel else "it ran out of memory"
-    if "DataLoader worker" in (cause.message or "") or lost_loader_worker(cause):
+    message = cause.message or ""
+    # A process that the kernel kills raises nothing. But if it was a child, the rank's exception may name the signal.
+    was_killed = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in message)
+    if "DataLoader worker" in message or lost_loader_worker(cause):
         text = "the kernel's OOM killer killed one of its DataLoader workers"
+    elif was_killed or "killed by signal: Killed" in message:
+        text = "the kernel's OOM killer killed it"
+    else:
+        text = "it ran out of memory"
 
     usage = []
     if cause.peak_rss_bytes:
@@ -145,28 +149,39 @@ def _shorten_error(headline: str, failure: Failure) -> str:
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
-    """Add the source line of each side of a deadlock, or else of the first suspect, to a roll call.
+    """Return the hang detector's summary, its *roll call*, with the source lines at which the ranks are stuck.
 
-    The *roll call* is the hang detector's summary, such as `3 of 4 ranks in all_reduce #17; rank 2 missing (phase
-    step)`. Its end becomes `(phase step, at train.py:52)`. The *sides* are one rank of each party to a deadlock.
+    A deadlock gets the line of each of its *sides*, which are one rank of each party. Any other hang gets the line of
+    its first suspect.
     """
-    text = suspicion.roll_call
+    # By rank: its line of the user's code, and the library function that it has called there. Where both the suspicion
+    # and a failure have one, the suspicion's is used.
     lines = {failure.rank: failure.where for failure in failures if failure.where} | suspicion.side_lines
     calls = {failure.rank: find_call(failure) for failure in failures} | suspicion.calls
-    first_suspect = min(suspicion.ranks, default=-1)
-    where = suspicion.where or lines.get(first_suspect)
 
-    # The host of a stalled device has run ahead of the cause.
-    subject = "the host of rank" if suspicion.on_device else "rank"
     sides = [rank for rank in suspicion.sides if rank in lines]
-    if places := [f"{subject} {rank} at {format_call(lines[rank], calls.get(rank))}" for rank in sides]:
-        separator = "; " if any(map(calls.get, sides)) else ", "
-        return f"{text}; {separator.join(places)}"
+    if not sides:
+        first_suspect = min(suspicion.ranks, default=-1)
+        line = suspicion.where or lines.get(first_suspect)
+        return _with_suspects_line(suspicion, first_suspect, line, calls.get(first_suspect))
 
-    if not where or where in text or suspicion.on_device or suspicion.kind == "early-exit":
+    # If a GPU has stalled, Python has run on beyond the cause. So the text says that the line is only the host's.
+    subject = "the host of rank" if suspicion.on_device else "rank"
+    places = [f"{subject} {rank} at {format_call(lines[rank], calls.get(rank))}" for rank in sides]
+    separator = "; " if any(map(calls.get, sides)) else ", "
+    return f"{suspicion.roll_call}; {separator.join(places)}"
+
+
+def _with_suspects_line(suspicion: Suspected, rank: int, line: str | None, call: str | None) -> str:
+    """Add one rank's line to the roll call: `rank 2 missing (phase step)` then ends `(phase step, at train.py:52)`."""
+    text = suspicion.roll_call
+    if not line or line in text:
         return text
-    where = format_call(where, calls.get(first_suspect))
-    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {first_suspect} at {where}"
+    if suspicion.on_device or suspicion.kind == "early-exit":
+        return text  # the rank's line does not show the cause of such a hang
+
+    where = format_call(line, call)
+    place = f"at {where}" if len(suspicion.ranks) == 1 else f"rank {rank} at {where}"
     if suspicion.loader_line:
         place += f", its loader worker at {suspicion.loader_line}"
     return f"{text[:-1]}, {place})" if text.endswith(")") else f"{text} ({place})"
@@ -187,8 +202,7 @@ def truncate_line(text: str) -> str:
     """Truncate text to its first line and to the maximum headline length."""
     first_line, _, more = text.partition("\n")
     if len(first_line) > _MAX_HEADLINE_LENGTH:
-        first_line = first_line[:_MAX_HEADLINE_LENGTH].rstrip()
-        more = "more"
+        return first_line[:_MAX_HEADLINE_LENGTH].rstrip() + " …"
     return first_line + (" …" if more else "")
 
 

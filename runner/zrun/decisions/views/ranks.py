@@ -73,9 +73,10 @@ def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
     ranges = []
     first = 0
     for block in blocks:
-        # A row begins with its rank.
-        reported_first = int.from_bytes(block.rows[:4], "little") if block.count else LARGEST_WORLD
-        first = reported_first if reported_first < LARGEST_WORLD else first
+        if block.count:
+            reported_first = int.from_bytes(block.rows[:4], "little")  # a row begins with its rank
+            if reported_first < LARGEST_WORLD:
+                first = reported_first
         count = block.count or block.planned
         ranges.append((first, count))
         first += count
@@ -113,9 +114,8 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     quiet_times: list[float] = []
     idle = True
     for block in blocks:
-        for step, collective_count, age, step_s, collective_age, cpu, phase, flags in _MOTION.iter_unpack(
-            join_rows([block])
-        ):
+        for row in _MOTION.iter_unpack(join_rows([block])):
+            step, collective_count, progress_age_s, step_s, collective_age_s, cpu, phase, flags = row
             if not flags & _ALIVE or phase == _DONE:
                 continue
             if flags & _UNSEEN:
@@ -123,10 +123,15 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
 
             steps.append(step)
             step_times.append(step_s)
+
+            quiet_s = progress_age_s
             # A collective also counts as progress, if collectives are recorded and the rank has had one.
-            quiet_s = collective_age if flags & _RECORDER and collective_count and collective_age < age else age
-            quiet_times.append(quiet_s + block.heard_s)
-            if flags & _BUSY or (cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE):  # NCCL spins while it waits
+            if flags & _RECORDER and collective_count and collective_age_s < progress_age_s:
+                quiet_s = collective_age_s
+            quiet_times.append(quiet_s + block.heard_s)  # the row's ages are as of its report
+
+            is_computing = cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE  # NCCL spins while it waits
+            if flags & _BUSY or is_computing:
                 idle = False
 
     if not steps:

@@ -267,7 +267,10 @@ def pattern(path: Path | str) -> str:
 
 
 def _has_temporary_name(path: Path) -> bool:
-    """Whether the file or its folder has a temporary name. A folder that is just called `tmp` does not count."""
+    """Whether the file, or the folder in which it is staged, has a temporary name such as `tmp-checkpoint-20`."""
+    if is_temporary(path):
+        return True
     folder = path.parent.name
-    is_staging_folder = is_temporary(path.parent) and re.search(r"[._-]", folder) and not _FROM_MKTEMP.fullmatch(folder)
-    return is_temporary(path) or bool(is_staging_folder)
+    # A name of a single word, such as `tmp`, is taken for an ordinary output folder.
+    has_several_words = re.search(r"[._-]", folder) is not None
+    return is_temporary(path.parent) and has_several_words and not _FROM_MKTEMP.fullmatch(folder)

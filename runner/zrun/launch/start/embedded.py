@@ -211,7 +211,8 @@ def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_
     """
     # The parent is the job that runs the command above this launch, if there is one. The registry calls it `host`.
     parent_job = observer.host.job if observer.host else ""
-    if not keeps_place or not any((entry.job, entry.host) == (folder.job, parent_job) for entry in registry.known()):
+    keeps_entry = keeps_place and any((entry.job, entry.host) == (folder.job, parent_job) for entry in registry.known())
+    if not keeps_entry:
         registry.register(folder.job, spec.name, folder.root, host=parent_job)
     observer.uses(folder)
 
