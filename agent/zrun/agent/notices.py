@@ -40,6 +40,7 @@ class NoticeReader:
         if self._began.get(name, (0, 0.0))[0] != record.attempt:
             self._began[name] = (record.attempt, time.time())
 
+        # `signalled_unix` is when zrun itself signalled the rank. Without it, the signal came from outside.
         kill_times = [
             worker.ended_unix for worker in record.workers.values() if worker.signal and worker.signalled_unix is None
         ]

@@ -26,7 +26,7 @@ from zrun.watch.steps.training import StepSource, training_of
 ONLY_STEP: Final = "it has only one step"
 """The reason why a training of one step cannot skip it.
 
-No next step could then show that the code is at fault, and the job would succeed without any training.
+If the code is at fault, and not the batch, the next step fails too. Without one, the job would succeed untrained.
 """
 _Result = TypeVar("_Result")
 

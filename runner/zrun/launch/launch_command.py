@@ -1,11 +1,15 @@
 """Finds the earlier runs of a launch below a command, for `choose_run`.
 
-A launch is recognized like a command (same_command.py), with two differences. Its identity includes the command above
-it. And it cannot have a run that another launch of this command has just used.
+In `zrun bash train.sh`, `bash train.sh` is the *command*, and each torchrun line in train.sh is a *launch* with a run
+of its own. When the user repeats the command, each launch must find its earlier run. It does so by its *identity*: its
+settings, its environment variables, and its *words*, which are the arguments on its command line.
 
-For example, `zrun bash train.sh` is a command, and each torchrun line in train.sh is a launch. command_part.py calls
-`describe` for the launch's identity, and builds a LaunchCommand with it. `old_digest` and `_compare_old` serve only the
-runs of releases up to 0.4.0, whose launch records have *format 1*.
+The base class Command (same_command.py) does this for whole commands. A launch differs in two ways:
+
+- Its identity includes the command above it.
+- If train.sh has the same torchrun line twice, the second launch must not take the run that the first has just used.
+
+command_part.py calls `describe` for the identity, and builds a LaunchCommand with it.
 """
 
 from collections.abc import Mapping
@@ -42,8 +46,9 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
     elif "name" in context.options:
         words = [context.options["name"]]
     elif starts_launcher(context.words) and not any(" " in word for word in context.words):
-        # The command is itself a launcher, as in `zrun torchrun train.py`. A word with a space could be a shell script.
-        words = []  # the launch has all that matters of a launcher's command line
+        # In `zrun torchrun train.py`, the command only repeats the launch's own words, so it adds nothing. That is not
+        # certain if a word has a space, since that word could be an inline shell script.
+        words = []
     else:
         words = context.words
 
@@ -61,7 +66,7 @@ def changed_variables(context: CommandContext, variables: Mapping[str, str]) -> 
 
 
 def old_digest(spec: JobSpec, context: CommandContext) -> str:
-    """Return what identified the command in format 1 of the launch record."""
+    """Return the digest by which releases up to 0.4.0 identified the command."""
     command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
     return digest([command, which_copy(spec, env.snapshot())])
 
@@ -73,7 +78,7 @@ class LaunchCommand(Command):
     Attributes:
         described: The launch's identity, from `describe`.
         names: The names that its earlier runs may have.
-        used: The runs that stand for the command's earlier launches this time. None of them can stand for this one too.
+        used: The ids of the runs that the running command's previous launches have taken.
         old_command: The digest by which old records name the command, from `old_digest`.
 
     """
@@ -95,34 +100,47 @@ class LaunchCommand(Command):
         return [self.see(folder) for folder in folders if folder.job not in self.used]
 
     def _twins(self) -> list[RunFolder]:
-        """Return the runs that cannot be told from this launch's, including those of the command's earlier launches."""
+        """Return the runs with the same identity, which get marked because a later repetition cannot tell them apart.
+
+        The base class finds those that are live. This adds the identical launches that the command has made before.
+        """
         used_runs = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
         same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited]
         return [*same, *super()._twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
-        """Compare with a run of a release up to 0.4.0, which kept a launch's words in its launch record."""
+        """Return how this launch differs from a run of a release up to 0.4.0, or None if they cannot be the same.
+
+        Such a run has its identity in two files:
+
+            the command record   its variables, and `command`: one digest of the launch's `key` and the job's settings
+            the launch record    its words, and that `key`
+
+        The digest is computed again with today's settings, and must be equal. Words and variables may differ.
+        """
         folder = record.folder
         launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, self.old_command))
         spec = self.spec
         if launch is not None:
-            # The old digest covers the launch's own folder below `checkpoint.dir`, so take that from the run.
+            # Each launch got a `checkpoint.dir` of its own, which is among the digested settings. Use the old run's.
             checkpoint = msgspec.structs.replace(spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
             spec = msgspec.structs.replace(spec, checkpoint=checkpoint)
+            # A word may name a settings file, so the comparison needs the digests of the files that the old run read.
             read_digests = sources.read(sources.locate(folder.root, 0)).values()
             word_differences = old_records.compare_words(launch.words, self.invocation.own_words, read_digests)
-        else:  # the run directory is gone, so only the very same words can be recognized
-            # Rebuild the key that such a release would have given the first launch with these words.
+        else:
+            # The run directory is gone, and only the command record's copy beside the checkpoints is left. Rebuild the
+            # key of a first launch with today's words. The digest then matches only if the words are the very same.
             launch = LaunchRecord(0, key=digest([self.old_command, digest(spec.run), 0]))
             word_differences = Differences()
-        # `record.command` is the old digest of all that must be exactly equal.
+
         if word_differences is None or record.command != digest([[launch.key], *settings_of(spec, env.snapshot())]):
             return None
 
         variables = self.invocation.identity.variables
-        # `changing_variables` were not recorded, because their values looked new. If one of them names a place for
-        # results, that place is taken to have moved.
         changed = old_records.changed_variables(record.variables, folder.job, variables, launch.changing_variables)
+        # The old run did not record `changing_variables`, whose values looked new each time, like OUT=out/2026-01-31.
+        # If one names a place for results, assume that the script now writes elsewhere.
         has_moved = word_differences.has_moved or any(
             variables[name].is_place for name in variables.keys() & launch.changing_variables
         )

@@ -101,16 +101,16 @@ def _open_files(pid: int) -> set[FileId]:
 def unix_sockets(folder: re.Pattern[str], below: Iterable[Path]) -> dict[int, Path]:
     """Map socket inodes to their directories, for direct subdirectories of `below` whose name matches `folder`."""
     lines = read_or_empty(Path("/proc/net/unix")).splitlines()[1:]
-    places = set(below)
+    parents = set(below)
     folders: dict[int, Path] = {}
     for line in lines:
         # The last two of the eight columns are the inode and the path, which an unbound socket lacks.
         fields = line.split(None, 7)
         if len(fields) < 8 or not fields[7].startswith("/"):
             continue
-        place = Path(fields[7]).parent
-        if place.parent in places and folder.fullmatch(place.name):
-            folders[int(fields[6])] = place
+        directory = Path(fields[7]).parent
+        if directory.parent in parents and folder.fullmatch(directory.name):
+            folders[int(fields[6])] = directory
     return folders
 
 

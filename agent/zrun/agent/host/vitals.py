@@ -26,6 +26,7 @@ def cores() -> int:
 
 
 def read(gpus: int, unfit: str = "") -> Vitals:
+    """Measure the node. `unfit` describes its health problem, if it has one."""
     memory = psutil.virtual_memory()
     return Vitals(
         cores=cores(),

@@ -26,9 +26,9 @@ INTERVAL_S: Final = 0.5
 CORE_SHARE: Final = 0.01
 """Samples get rarer if they would take more of one core."""
 YOUNG_S: Final = 10.0
+"""A training is *young* for this long after its first step. It is sampled more often, as a fast leak soon ends it."""
 YOUNG_INTERVAL_S: Final = 0.05
 YOUNG_CORE_SHARE: Final = 0.04
-"""A young training is sampled more often, because a fast leak ends it within seconds."""
 _FORECAST_EVERY_S: Final = 1.0
 
 

@@ -62,8 +62,9 @@ class _ProcessSample:
     state: str = "?"
     """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
     cpu_s: float = 0.0
+    """The CPU time of the rank and its descendants so far."""
     io: int = 0
-    """The bytes that the rank and its descendants have read and written. `cpu_s` is their CPU time."""
+    """The bytes that they have read and written so far."""
     window_start_cpu_s: float = 0.0
     window_start_io: int = 0
     window_start_at: float = 0.0
@@ -71,11 +72,11 @@ class _ProcessSample:
     cpu: float = 0.0
     """The cores used in the last window."""
     moving: bool = False
-    """Whether its I/O exceeded BUSY_IO."""
+    """Whether its I/O in the last window exceeded BUSY_IO, during a stall. This gives the flag IO_MOVING."""
     transfers: bool = False
-    """Whether it has moved any notable data during a stall (activity.py)."""
+    """Whether it has printed or moved any notable data during a stall, even slowly (activity.py)."""
     active: bool = False
-    """Whether it transfers, or has started a child during the stall."""
+    """Whether it `transfers`, or has started a child during the stall. This gives the flag ACTIVE."""
     worked_at: float = 0.0
     """When the process last showed work after its script had ended."""
     stopped_s: float = 0.0
@@ -120,7 +121,7 @@ class HeartbeatMonitor:
         return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
-        """After the script's end, add when its process last showed work, by the same signs as in a stall."""
+        """If the script has ended, add when its process last showed work, which tells a slow exit from a hung one."""
         sample = self._samples[rank]
         now = time.monotonic()
         if not heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT) or sample.state == "?":
@@ -152,10 +153,12 @@ class HeartbeatMonitor:
 
         The most recently used group is last. A group without recent collectives has position 0.
         """
+        # A rank that has exited without finishing its script has failed.
         failed = any(not worker.alive and not worker.finished for worker in workers.values())
         positions: dict[int, list[GroupPosition]] = {}
         for rank, reader in self._readers.items():
             heartbeat = reader.read()
+            # Skip a rank that has never entered a collective, and one that is advancing in a healthy job.
             if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
             group_codes = workers[rank].groups if rank in workers else set()
@@ -174,6 +177,7 @@ class HeartbeatMonitor:
         for worker in living:
             if worker.heartbeat is None or not worker.pid:
                 continue
+            # The rank's counters of progress identify its current stall.
             progress_mark = place_of(worker.heartbeat)
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound)
@@ -226,6 +230,7 @@ class HeartbeatMonitor:
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
         """Build one report row per rank. `now` is monotonic; CPU and I/O cover at least WINDOW_S."""
+        # For each rank: is another local rank alive and not stopped?
         others_run = {
             rank: any(sample.state in "RSD" for other, sample in self._samples.items() if other != rank)
             for rank in self._samples
@@ -392,4 +397,5 @@ def _cpu_s(pid: int) -> float:
 def _io_bytes(pid: int) -> int:
     """Return the bytes read and written so far, or 0 if unavailable."""
     lines = read_proc(pid, "io").splitlines()
+    # rchar and wchar count system calls. read_bytes also sees the page faults that read a mapped file.
     return sum(int(line.split()[1]) for line in lines if line.startswith((b"rchar", b"wchar", b"read_bytes")))

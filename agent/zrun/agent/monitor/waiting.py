@@ -19,10 +19,13 @@ from zrun.wire.report import Wait
 
 WAKE_UPS: Final = 3
 WAKE_UP_WINDOW_S: Final = 60.0
-"""A thread that wakes up so often within this time is polling. Slower loops are recognized in the source."""
+"""A thread that wakes up WAKE_UPS times within this time is polling. Slower loops are recognized by their source."""
 _NCCL_RAS_PORT: Final = 28028
+"""The port of NCCL's own diagnostic service."""
 _LISTEN: Final = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
 _UNIX_LISTENS: Final = "00010000"
+"""The flags of a listening socket in /proc/net/unix."""
 _READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x0 "}.get(platform.machine(), "?")
 """The start of /proc/PID/syscall during read(0, ...)."""
 _ASKS: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
@@ -63,7 +66,7 @@ class Waiting:
         self._stalls: dict[int, _Stall] = {}
 
     def examine(self, rank: int, pid: int, place: object, stack: str, bound: Collection[int]) -> None:
-        """Take a new stack sample. `place` identifies the stall, and `bound` are the sockets that Python has bound."""
+        """Look for a reason to wait in a new stack sample. `bound` has the inodes of the sockets bound from Python."""
         stall = self._stalls.get(rank)
         if stall is None or stall.place != place:
             stall = self._stalls[rank] = _Stall(place)
@@ -90,6 +93,7 @@ class Waiting:
         stall.switches = {poller: _switches(poller) for poller in _pollers(pid, stall.stack)}
         wake_ups = 0
         if not disturbed:
+            # A process that has gone to sleep again must have woken up. One that is seen for the first time adds 0.
             wake_ups = sum(count - before.get(poller, count) for poller, count in stall.switches.items())
 
         recent = [at for at in stall.woke_at if now - at < WAKE_UP_WINDOW_S]
@@ -101,8 +105,7 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
     """Whether one of the processes serves connections for the script.
 
     A listening socket counts if Python code has bound it, so that its inode is in `bound`. One that native code has
-    bound counts too, unless it may be torch's own. gloo and NCCL listen on ports that the kernel chooses, NCCL also on
-    its RAS port, and torch's store on a port to which the same processes are connected.
+    bound counts too if it is a TCP socket, unless it may be torch's own.
     """
     open_inodes = {inode for pid in family for inode in sockets_of(pid)}
     for row in socket_table("unix"):
@@ -112,7 +115,9 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
                 return True
 
     rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[_TCP_INODE]) in open_inodes]
+    # torch's store listens on a port to which these same processes are connected.
     not_servers = {_NCCL_RAS_PORT, *(_port(row[_TCP_REMOTE]) for row in rows)}
+    # gloo and NCCL listen on ports that the kernel chooses, from this range.
     low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
     for row in rows:
         if row[_TCP_STATE] == _LISTEN:
@@ -162,6 +167,7 @@ def sleeps_in_polling_loop(source: str, line: int) -> bool:
 
 
 def _blocks(node: ast.AST) -> Iterator[list[ast.stmt]]:
+    """Yield the lists of statements directly inside the node: its body and its `else`."""
     yield from (block for name in ("body", "orelse") if isinstance(block := getattr(node, name, None), list))
 
 

@@ -50,6 +50,7 @@ class LoopComponents(TrainState):
             models = [*models, holder]
 
         self.strategy = strategy_of(models, optimizers)
+        # "own" means several ranks without a known wrapper. Any name but these is that of an engine, such as DeepSpeed.
         if self.strategy not in {"single", "ddp", "fsdp", "zero1", "own"}:
             raise RefusalError(f"the model is trained by {self.strategy}")
         streams = rng.RngState(rank.settings.seed, rank.rank)

@@ -30,7 +30,8 @@ class Fit:
     """Does ZrunCallback's work for one call of Trainer.fit on one rank. It patches only this trainer, until `end`.
 
     Lightning writes the checkpoints. `SealedCheckpoints` adds a *seal* to each, a file of checksums that marks it as
-    complete, and seeds the batches. Lightning's loop leads to these methods, in this order:
+    complete. It also derives the random numbers of each epoch and batch from one seed, which the seal stores, so that
+    a resume draws the same ones. Lightning's loop leads to these methods, in this order:
 
         _resume                      chooses the checkpoint to load, or none if zrun restores its own state
         _set_up_data                 returns the loaders to the checkpoint's batch
@@ -45,7 +46,9 @@ class Fit:
         self._sealed = SealedCheckpoints()
         self._seed = seed
         self._chosen = Selection(None)
+        """The checkpoint that Lightning loads. Its path is None if there is none."""
         self._call = fit_call.fit_of(trainer)
+        """What zrun's other hooks know of this call of `fit`."""
         self._tracking = False
         self._step_before_batch = 0
         self._patches = patches
@@ -83,6 +86,7 @@ class Fit:
             return Selection(None)
 
         search_folders = checkpoints.search_dirs(self.trainer)
+        # Earlier attempts may have saved to other folders, so add the checkpoints that zrun has recorded.
         recorded = self._call.checkpoints
         earlier = map(checkpoints.to_candidate, recorded.paths if recorded is not None else ())
         job_checkpoints = CheckpointList(
@@ -116,7 +120,11 @@ class Fit:
         return int(self.trainer.fit_loop.epoch_progress.current.processed)
 
     def _set_up_data(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Restore the data position. Lightning restarts a stateless loader, in epoch 0's order if it has workers."""
+        """Wrap Lightning's creation of the loaders and their iterator, and restore the position in the data.
+
+        By itself, Lightning restarts a loader without `state_dict` at its first batch. If the loader has workers, it
+        even has the order of epoch 0, because they begin to prefetch before the sampler is told the epoch.
+        """
         loop = self.trainer.fit_loop
         is_first_call = loop._combined_loader is None  # noqa: SLF001
         self._sealed.begin_epoch(self._epoch())
@@ -161,9 +169,10 @@ class Fit:
     def train_begins(self) -> None:
         trainer = self.trainer
         sealed = self._sealed
-        # Restore DDP's buckets. `note` then tells the agent from which step and checkpoint this attempt continues.
+        # Restore the layout of DDP's buckets, which affects the rounding of gradients.
         sealed.begin(self._chosen, ddp_of(trainer.strategy.model))
         if not self._call.own_state:
+            # Tell the agent from which step and checkpoint this attempt continues.
             sealed.note(self._chosen, trainer.global_step, None)
 
     def _on_run_start(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -173,6 +182,7 @@ class Fit:
         return result
 
     def _track_models(self) -> None:
+        """Restore the module flags and buffers that Lightning's checkpoints omit, and save them from now on."""
         if not self._tracking:
             self._tracking = True
             self._sealed.track_models(self._chosen, lambda: [fit_call.model_changes(self.trainer)])
@@ -243,11 +253,13 @@ def make_callback_class(base: Any) -> Any:
             self._fit: Fit | None = None
 
         def __reduce__(self) -> Any:
+            # pickle cannot find a class that is defined in a function.
             return _unpickle, (base,)
 
         def setup(self, trainer: Any, *_: Any, stage: str | None = None, **__: Any) -> None:
             import torch
 
+            # `acquire` returns None if this feature's hooks are switched off.
             if stage == "fit" and (patches := acquire("lightning-callback", importlib.import_module(trainer_module))):
                 self._fit = Fit(trainer, torch.initial_seed(), patches)
 

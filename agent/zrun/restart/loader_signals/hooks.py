@@ -1,9 +1,12 @@
-"""Starts a loader's processes with SIGTERM blocked, has them shield themselves, and marks the rank's own SIGTERM.
+"""The rank's hooks that keep a scheduler's SIGTERM from ending a DataLoader's workers.
 
-A SIGTERM for all of a job's processes must not end the loader's workers while the rank still needs their batches. So
-they get a *shield* (shield.py), with which they ignore SIGTERM unless the rank sends END_SIGNAL along with it.
+Slurm sends SIGTERM to every process of a job, but the rank needs batches until it has saved. So:
 
-A forked process is set up by a fork handler. Any other is set up as it unpickles its Process object.
+1. `_start` starts a worker with SIGTERM blocked, which protects it while it starts up.
+2. The worker sets up its *shield* (shield.py). From then on SIGTERM does nothing to it, and END_SIGNAL ends it.
+3. When the rank itself sends SIGTERM to a worker, `_before_kill` adds END_SIGNAL, so that the worker does end.
+
+The processes on which workers depend are protected too: a Manager's server, the fork server and torch_shm_manager.
 """
 
 import multiprocessing
@@ -29,6 +32,8 @@ _SHIELDS: Final = {
     ("multiprocessing.managers", "_run_server"): shield.shield_manager,
 }
 """The function that shields a process, by the module and name of the function that the process runs."""
+
+# Source code for a new interpreter, which may be unable to import zrun.
 _UNBLOCK: Final = "import signal; signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])"
 _SET_UP: Final = """
 try:
@@ -62,13 +67,16 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _start(original: Callable[..., Any], process: Any, /) -> Any:
+    """Wrap `Process.start`, and arrange for the new process to set up its shield if it needs one."""
     target = getattr(process, "_target", None)
     set_up = _SHIELDS.get((getattr(target, "__module__", ""), getattr(target, "__name__", "")))
     if set_up is None:
         return original(process)
 
+    # Under spawn and forkserver, the child unpickles its Process object, and so runs the code in this attribute.
     code = _SET_UP.format(path=shield.__file__, function=set_up.__name__, unblock=_UNBLOCK)
     vars(process)["_zrun_shield"] = _PickledCode(code)
+    # A forked child unpickles nothing. It finds the function here, in `_after_fork`.
     _starting.set_up = set_up
     try:
         if (getattr(process, "_start_method", "fork") or multiprocessing.get_start_method()) == "forkserver":
@@ -79,7 +87,8 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
         _starting.set_up = None
         del vars(process)["_zrun_shield"]
 
-    _shielded[process.pid] = process._popen  # noqa: SLF001 - `exitcode` would reap the process
+    # Keep the handle, since its `returncode` can be read without reaping the child, unlike `process.exitcode`.
+    _shielded[process.pid] = process._popen  # noqa: SLF001
     return result
 
 
@@ -90,7 +99,7 @@ def _after_fork() -> None:
     _starting.set_up = None  # the process never returns from `start`, and may fork again
     try:
         set_up()
-        # In a task of srun, also ignore the signals that warn of the time limit.
+        # srun also sends its task's processes the signals that warn of the time limit. Only the rank must act on them.
         if env.get(env.TASK):
             for number in WARNINGS:
                 if callable(signal.getsignal(number)):  # the rank's handler would save and requeue from here too
@@ -113,10 +122,14 @@ def _before_kill(_event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def install_fork_server(patches: Patches, _rank: RankContext) -> None:
-    """The server keeps SIGTERM blocked for good, because a loader's workers exit when their parent has gone."""
+    """Start multiprocessing's fork server with SIGTERM blocked for good.
+
+    Under the start method forkserver, it is the parent of a loader's workers, and they exit when their parent has gone.
+    """
 
     def ensure_running(original: Callable[..., Any], /, *args: Any) -> Any:
-        patches.module.resource_tracker.ensure_running()  # the tracker's start would unblock SIGTERM
+        # `original` would start the resource tracker, which unblocks SIGTERM. So start that before blocking.
+        patches.module.resource_tracker.ensure_running()
         return shield.call_with_sigterm_blocked(original, *args)
 
     patches.around("ForkServer.ensure_running", ensure_running)
@@ -124,7 +137,11 @@ def install_fork_server(patches: Patches, _rank: RankContext) -> None:
 
 
 def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Have the server's other children undo the block, unless the script has blocked SIGTERM itself."""
+    """Wrap the function whose result each new child unpickles first.
+
+    Every child of the fork server inherits its block. One that gets no shield must unblock SIGTERM again, unless the
+    script has blocked it itself.
+    """
     data = original(*args, **kwargs)
     # Blocking no signals only returns the present mask.
     is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())

@@ -51,14 +51,18 @@ class _RegularSave(NamedTuple):
 class FrameworkCheckpoints:
     """The checkpoints that a framework writes in one `train()` or `fit()` call, and wrote for it in earlier attempts.
 
-    The `leader` is the framework's rank 0. It matches the `call` to an earlier attempt's, records the saves, and
-    proposes a checkpoint to `choose_source`. Without zrun it records nothing and finds nothing.
+    Every rank has one. The `leader`, the framework's rank 0, also matches the call to an earlier attempt's, and records
+    the saves. Without zrun it records nothing and finds nothing. The methods are called in this order:
 
-    A call goes through `propose`, then `resume_from` or `resume_elsewhere`, then `track_model`. It is inside `saving`
-    for each checkpoint, and ends with `finish` and `close`.
+        propose                         the leader suggests what to resume from
+        resume_from, resume_elsewhere   every rank learns the choice: the framework's checkpoint, or zrun's state
+        track_model                     the framework has loaded its checkpoint, and its loop starts
+        saving                          surrounds each checkpoint that the framework writes
+        finish, close                   the call is over
     """
 
     def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
+        # The code that creates this object may set these three callbacks afterwards.
         self.omitted: Callable[[], list[str]] = list
         """Returns the models and buffered tensors that have changed, and that the framework does not save."""
         self.locate: Callable[[], dict[str, Any] | None] | None = None
@@ -69,6 +73,7 @@ class FrameworkCheckpoints:
         self._rank = current_rank()
         self._guard = Guard("automatic resume", self._rank.warn)
         self._extras = extra_saves_of(self._rank)
+        """The extra saves, which the framework writes when zrun asks."""
         self._regular: _RegularSave | None = None
         """The newest regular save, until it is known to be complete."""
 
@@ -77,7 +82,7 @@ class FrameworkCheckpoints:
             tracker.set_up_passed()
         # `handed_over` says whether zrun has passed a stop signal to the script's own handler.
         self._tracker = tracker if leader and not handed_over(self._rank) else None
-        """Gives access to the ledger. It is set only on the leader, so a test for None means "not the leader"."""
+        """Gives access to the ledger. It is None if this rank records nothing, as on all ranks but the leader."""
         self.format = checkpoints
         self._identity = TrainingIdentity(self._rank, self._tracker, self._guard)
         """Knows which of the job's trainings this is, and writes its entries to the ledger."""
@@ -91,7 +96,7 @@ class FrameworkCheckpoints:
         self._has_chosen_source = False
         """The source was chosen through this object, and not by ZrunCallback."""
         self._model: ModelChanges | None = None
-        """Finds the changes to the model that a checkpoint omits, such as `requires_grad` flags."""
+        """Finds the changes to the model that a checkpoint omits: *flags* such as `requires_grad`, and some tensors."""
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
         self._verifier = verifier_of(self._rank)
         self._verifier.use_model(None)  # the previous training may have ended with an exception
@@ -186,6 +191,7 @@ class FrameworkCheckpoints:
             self._rank.warn(f"cannot resume from {skipped['path']}: {skipped['reason']}")
         if chosen.path is None:
             return None, chosen.reason
+        # Add what the checkpoint lacks for an exact resume, and whether its training had run to its end.
         facts = {"lacks": str(chosen.lacks), "finished": self._identity.was_finished}
         return self._catalog.entries[chosen.path] | facts, chosen.reason
 
@@ -196,7 +202,8 @@ class FrameworkCheckpoints:
     def resume_from(self, checkpoint: Entry | None, *, unshared: bool) -> None:
         """Expect the framework to load the proposed `checkpoint`, and report what it lacks.
 
-        Without one, report that an earlier attempt's is not used. `unshared` gives the reason: not every rank sees it.
+        If it is None, the training starts over. That is reported if an earlier attempt has left a checkpoint.
+        `unshared` says that the proposed one was dropped because not every rank can see it.
         """
         self._has_chosen_source = True
         self._chosen = checkpoint
@@ -327,6 +334,7 @@ class FrameworkCheckpoints:
             return
         path, step, previous_stamp = self._regular
         if names := self._extras.superseded_by(path, step):
+            # `untracked` keeps these file operations from being taken for the script's.
             with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
                 checkpoint = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
                 if self._catalog.stamp(path) != previous_stamp and not checkpoint.defect:
@@ -336,6 +344,7 @@ class FrameworkCheckpoints:
     def finish(self) -> None:
         self._guard.wrap(self._delete_superseded_extras)()
         self._extras.training = ""
+        # A call that returns after a stop signal has not completed its training.
         if not handed_over(self._rank):
             self._identity.record("trained")
         self._verifier.use_model(None)

@@ -3,8 +3,11 @@
 A script may train several times. Each training has an id, under which the *ledger*, the job's log of saves, records its
 call, its settings and its checkpoints. A call that continues an earlier attempt's training takes over that id.
 
-A launch guesses whether its command continues an old run, but only the running script shows what it trains. If the
-guess proves wrong, the job ends before its first step.
+When the user repeats a command, zrun guesses whether it continues an old run. But only the running script shows what it
+trains. If the guess proves wrong, the job ends before its first step:
+
+- `_refuse`: zrun has continued an old run, but the training has other settings or another output folder.
+- `give_way_to_unfinished_run`: zrun has started a new run, but an old run has left this very training unfinished.
 """
 
 import functools
@@ -73,14 +76,16 @@ class TrainingIdentity:
         self._earlier_settings: Mapping[str, str] = {}
         """The settings of the interrupted training that this one continues or replaces."""
         self._auto_resume_mark: Path | None = None
-        """A marker file, set if zrun has continued an old run without `--resume`. The training must be the same."""
+        """The path of the marker file that says that zrun has continued an old run without `--resume`, or None."""
 
     def begin(self, call: Call, catalog: Catalog) -> None:
         """On the leader: find the training that `call` continues, add its checkpoints to `catalog`, and record it."""
         assert self._tracker is not None
         begun_ids = _begun_ids.setdefault(self._tracker, set())
         self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
-        earlier = call_matching.replay(self._tracker.entries, self._rank.rank)
+
+        earlier = call_matching.replay(self._tracker.entries, self._rank.rank)  # the earlier attempts' trainings
+        # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier)
         self._call = call
         same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
@@ -99,7 +104,7 @@ class TrainingIdentity:
             self.continues = _wants_newest_state(call, same_training)
             if self.continues:
                 catalog.take_over(same_training.checkpoints)
-        if call.requested is None:
+        if call.requested is None:  # the script has not asked for a checkpoint
             self.newest_earlier_path = _newest_path([same_training] if same_training else possible_trainings)
 
         self.record("training", call=asdict(call))
@@ -179,14 +184,15 @@ class TrainingIdentity:
             self._rank.warn(f"{warning}: {edits}")
 
     def _refuse(self, mark: Path, edits: str) -> NoReturn:
-        """Fail the run, so that its command starts a new one. The ranks are killed, so none saves untrained state."""
+        """Fail the run, so that the same command starts a new one."""
+        # The launching command reads the marker file of a failed run. Text in it says why the run was refused.
         write_text(mark, edits)
         problem = f"this is another training than the one that was interrupted: {edits}"
         hint = "The same command now starts a new run. To continue the old one, add --resume."
         self._end_job(ANOTHER_TRAINING, problem, hint)
 
     def give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
-        """Fail a job file's new run if it is about to repeat an interrupted training. Its launch then resumes that."""
+        """Fail this new run if another run of its job file has left this training unfinished, so that one resumes."""
         if self._tracker is None or self._guard.disabled or self._rank.rank != 0:
             return
         folder = RunFolder(Path(env.get(env.RUN_DIR)))
@@ -197,6 +203,10 @@ class TrainingIdentity:
             self._end_job(UNFINISHED_TRAINING, what, hint)
 
     def _end_job(self, risk: str, what: str, hint: str) -> NoReturn:
+        """Report a risk for which the coordinator ends the job, and wait to be killed.
+
+        An exception would run the script's handlers, which might save the untrained model.
+        """
         self._rank.report_risk(risk, what, hint)
         time.sleep(_KILLED_WITHIN_S)
         raise ResumeRiskError(what, hint)  # no coordinator has answered
@@ -209,11 +219,14 @@ def _wants_newest_state(call: Call, training: TrainingRecord) -> bool:
     if call.requested == training.call.requested:  # it only names its starting point again
         return True
 
-    # The script may have looked for the newest checkpoint itself, which need not be complete.
+    # The script may have looked for the newest checkpoint itself. It can then have arrived at any of these:
+    # - a signal handler's save, whose step may be beyond the one from which the job has since resumed;
+    # - the last complete save;
+    # - the last complete regular save, if it does not know the names of zrun's extra saves;
+    # - the last save that was begun, even if it is incomplete.
     saved = _completed_saves(training)
-    # A signal handler's save may be ahead of the step from which the job has resumed, and so still look the newest.
     handler_saves = [entry for entry in saved if entry.get("after_stop")]
-    regular = [entry for entry in saved if not entry.get("extra")]  # the script may know only its own file names
+    regular = [entry for entry in saved if not entry.get("extra")]
     seemingly_newest = (*handler_saves, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
     return Path(call.requested).resolve() in {Path(entry["path"]).resolve() for entry in seemingly_newest}
 
@@ -229,7 +242,10 @@ def _completed_saves(training: TrainingRecord) -> list[Entry]:
 
 @functools.cache
 def _consume_mark(mark: Path) -> Path | None:
-    """Remove the mark, which counts for this attempt only. Return it if it existed."""
+    """Delete the marker file, so that later attempts do not see it, and return its path if it existed.
+
+    The cache gives the same answer to all trainings of this attempt.
+    """
     with suppress(OSError):
         mark.unlink()
         return mark

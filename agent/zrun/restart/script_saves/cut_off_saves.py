@@ -1,4 +1,7 @@
-"""Moves a save that a fault has cut off out of the script's sight, which may take the newest name for a checkpoint.
+"""Moves a save that a fault has cut off to where the restarted script does not find it.
+
+Many scripts resume from the checkpoint with the highest number. If a kill has left checkpoint-200 half written, they
+would fail on it at every restart. Once it is out of the way, they load checkpoint-100.
 
 A `Save` is all the `files` that the ranks wrote between two steps, and the `folders` that they made. `state_files` are
 those with training state, and `created` those that did not exist before.
@@ -26,7 +29,11 @@ def find_defect(save: Save, saves: Sequence[Save]) -> str:
 
 
 def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
-    """Return the part of a cut-off save that has to go. A checkpoint stays if the fault has only hit a further save."""
+    """Return the part of a cut-off save that has to be moved.
+
+    Say that a script completes checkpoint-200, and is killed while it writes final.pt after the same step. Both belong
+    to one Save, but only final.pt has to go.
+    """
     checkpoint = without_trailing_files(save, saves)
     if not checkpoint.state_files or not is_complete(checkpoint, saves):
         return save
@@ -47,7 +54,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     outermost_folders = [folder for folder in folders if folder.parent not in folders]
     for path in [*outermost_folders, *loose]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
-        # The first place is in `preserved`, and the fallback is near the file. If either exists, it was moved before.
+        # It goes into the folder `preserved`, or failing that, near `path`. If either target exists, it has been moved.
         places = kept_files.places(preserved, name, path.parent)
         if path.exists() and not any(map(Path.exists, places)):
             with contextlib.suppress(OSError):
@@ -56,5 +63,5 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
 
 
 def _holds_only(folder: Path, save: Save) -> bool:
-    """Whether the directory is this save's, and not one that it happened to create, such as that of a log."""
+    """Whether the folder has a file of the save, or is still empty. One with only other files, such as logs, stays."""
     return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))

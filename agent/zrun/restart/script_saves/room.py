@@ -1,8 +1,10 @@
 """Gives the script the disk space that zrun holds, when one of the script's writes has failed for lack of it.
 
-Free space cannot be checked beforehand, because file systems do not show their quotas. What zrun holds may be the only
-copy of the training, so it goes only if an errno or a probe shows that its own file system is full. A *probe*
-writes a temporary file to get an errno, since torch and NumPy report their failed writes without one.
+Free space cannot be checked beforehand, because file systems do not show their quotas. So zrun waits for a failure.
+
+zrun's files may be the only copy of the training, so it deletes them only if their own file system is provably full.
+The proof is an errno such as ENOSPC. torch and NumPy report their failed writes without one, so zrun then makes a
+*probe*: it writes a temporary file, and looks at the errno of that.
 """
 
 import gc
@@ -60,16 +62,19 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
 
 
 def retrying(write: Callable[[], _T], target: object = None) -> _T:
-    """Call `write`, and once more if `make_room` says so. It must overwrite its file, and use no collective.
+    """Call `write`, and once more if `make_room` says so.
 
-    Pass the file's path as `target` only if all of the data goes straight there.
+    `write` must be safe to repeat on one rank alone: it overwrites its file, and uses no collective. Pass that file as
+    `target` only if all data goes straight there, and not through a temporary file, which may be on another disk.
     """
     try:
         return write()
     except Exception as error:
         if not make_room(error, target):
             raise
-    gc.collect()  # a writer that the traceback has kept open would flush into the new file
+
+    # The failed call's file object may live on in a reference cycle. Close it now, or it would flush into the new file.
+    gc.collect()
     try:
         return write()
     except Exception as error:

@@ -1,8 +1,10 @@
 """Compares the state that a script or framework has loaded from its checkpoint with the samples from that save.
 
-Those samples are the save's *reference*. A script may read several checkpoints, so a `Resume` has the references of
-several `candidates`. If zrun has started the resume (`by_zrun`), weights that differ are repaired where possible, and
-otherwise end the job. Any other difference is reported as a risk. What cannot be compared is neither.
+At each save, zrun samples the weights and the optimizers. Those samples are the save's *reference*. A script may read
+several checkpoints, so `Resume.candidates` has a reference for each, and the loaded weights must match one of them.
+
+If zrun has started the resume (`Resume.by_zrun`), weights that differ are repaired where possible, and otherwise end
+the job. Any other difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
 """
 
 from typing import NamedTuple
@@ -36,34 +38,36 @@ class CheckpointCheck:
         self._repair_guard = Guard("the repair of resumed weights", rank.warn)
 
     def seems_loaded(self, resume: Resume) -> bool:
-        """Return whether the weights seem to come from one of the saves. True if they cannot be compared.
-
-        Before the first step, most tensors must agree. After it all must, since training alone may leave many alike.
-        """
+        """Return whether the weights seem to come from one of the saves. True if they cannot be compared."""
         comparisons = [self._weights.compare(reference) for reference in resume.candidates.values()]
         if not comparisons:
             return True
         if resume.after_warm_up:
+            # The script has already taken steps, which may have made many tensors equal without a load. All must match.
             return any(not comparison.different for comparison in comparisons)
+        # Before the first step, it is enough that half of the tensors match.
         return any(len(comparison.different) <= len(comparison.equal) for comparison in comparisons)
 
     def best_match(self, resume: Resume, *, comparable: bool) -> Match:
-        """Prefer a save without differences, and among those one with tensors that could be compared."""
+        """Return the save that fits the live weights best, or the first if the weights are not `comparable`."""
         matches = [
             Match(save, reference, self._weights.compare(reference) if comparable else DigestComparison())
             for save, reference in resume.candidates.items()
         ]
+        # False sorts first: prefer a save without different tensors, and then one with at least one equal tensor.
         return min(matches, key=lambda match: (bool(match.comparison.different), not match.comparison.equal))
 
     def repair(self, resume: Resume, match: Match, references: References | None) -> Match:
         """Put the right weights in place if all ranks can do so alike. Return how they compare then."""
         save, reference, comparison = match
+        # `shared` says that all ranks see the same references. Otherwise only some ranks might repair their weights.
         if not (resume.by_zrun and resume.shared and self._weights.can_repair(comparison.different)):
             return match
 
         with self._repair_guard:
             if reference.changed and references is not None:
-                # The script saved averaged weights and then swapped the trained ones back in, which zrun has stored.
+                # The weights changed between the save and the next step, as when a script saves an average and then
+                # swaps the trained weights back in. zrun has stored the trained ones as a correction.
                 self._weights.repair(references.read_correction(save))
             elif resume.reload is not None:
                 # The framework has loaded the checkpoint only in part, so read it in another way.
@@ -83,6 +87,7 @@ class CheckpointCheck:
             # may rightly differ: DDP does not synchronize parameters that were unfrozen after wrapping.
             comparison = DigestComparison(equal=comparison.equal, missing=[*comparison.missing, *comparison.different])
         if not comparison.different:
+            # Confirm the weights only if all of them were compared.
             report_all(self._rank, [Agreed.WEIGHTS] if comparison.equal and not comparison.missing else [])
             return
 
@@ -96,9 +101,13 @@ class CheckpointCheck:
         report_all(self._rank, [FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
 
     def report_optimizers(self, reference: Reference) -> None:
+        """Report whether the optimizers have the state and the learning rates that they had at the save."""
         if reference.optimizer is None:
             return
+
+        # If no torch optimizer has been seen to step, an engine such as DeepSpeed may own one.
         stepped = list(self._weights.optimizers) or self._weights.engines()
+        # A scheduler may step after the save. So the sampled rates are final only if training had continued by then.
         results = optimizer_state.compare_with_save(
             reference.optimizer, stepped, is_own=self._weights.is_own(reference), has_final_rates=reference.continued
         )

@@ -92,7 +92,7 @@ class Inputs:
         if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return
 
-        # The last of the largest: `input_ids` rather than `attention_mask`.
+        # Among equally large tensors, take the last. `leaves` sorts keys, so `input_ids` follows `attention_mask`.
         largest = max(reversed(tensors), key=torch.Tensor.numel)
         if largest.is_cpu:
             self._record(self._step, sampled_digest(largest))

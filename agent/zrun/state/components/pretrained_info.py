@@ -84,7 +84,8 @@ def _describe_adapters(model: Any, base: Any, trained: list[str]) -> dict[str, A
 
 def _find_source(model: Any) -> str:
     """Return the folder or the name on the Hub from which the weights came, or "" if they are the script's own."""
-    # A model that was built from a pretrained config has a name too. Since version 5, loading leaves a trace.
+    # A model that was only built from a pretrained config has a name too. Transformers 5, which has the module below,
+    # lets us tell the two apart: loading the weights sets `_weight_conversions`.
     leaves_trace = "transformers.core_model_loading" in sys.modules
     if not model.name_or_path or (leaves_trace and getattr(model, "_weight_conversions", None) is None):
         return ""

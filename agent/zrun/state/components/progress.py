@@ -18,6 +18,7 @@ class Progress:
     run_state: dict[str, Any] = field(default_factory=dict)
     quarantined: list[str] = field(default_factory=list)
     strategy: str = ""
+    """How the model is distributed, such as "ddp" or "fsdp"."""
 
 
 @dataclass(frozen=True, slots=True)

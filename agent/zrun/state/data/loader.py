@@ -6,8 +6,15 @@ position, which is a batch number.
 Batches are numbered from 1 across all epochs, and that number is the *ordinal*. A *quarantined* batch is one that zrun
 skips, because it has made the job fail. Session calls `attach` and `seek`, iterates, and saves `cursor()`.
 
-There are two ways to read. For a dataset with indices, `plan` computes each batch's samples and `_read_by_index` loads
-this rank's share. For a stream, `_read_stream` reads all samples and keeps this rank's share.
+The data is of one of four *kinds*:
+
+    samples   a map-style dataset, in the Loader's own order
+    sampler   a map-style dataset, in the order of the user's sampler
+    shards    a dataset with `shards()` and `read()`, which ShardedDataset gives indices
+    stream    a dataset with `stream()`, which has no indices
+
+For the first three, `plan` computes each batch's indices and `_read_by_index` loads this rank's share. For a stream,
+`_read_stream` reads all samples and keeps this rank's share.
 """
 
 from collections.abc import Iterable, Iterator
@@ -39,11 +46,13 @@ _RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """One rank's share of one global batch. `parts` are its micro-batches, and so is `data` with `micro_batch`."""
+    """One rank's share of one global batch."""
 
     batch_id: BatchId
     data: Any
+    """What the script gets: the list `parts` if the Loader has a `micro_batch`, and otherwise the only part."""
     parts: list[Any]
+    """The micro-batches."""
     part_weights: list[float]
     """The factor for each micro-batch's mean loss, so that the gradient is that of the mean over the global batch."""
     samples: int
@@ -150,9 +159,12 @@ class Loader:
         self._materialized_order: samplers.MaterializedOrder | None = None
         """The epoch's whole order, if the sampler can only be iterated."""
         self._planned_indices: dict[int, list[int]] = {}
-        """Ordinal -> indices that the sampler has given for batches not yet consumed."""
+        """By ordinal, the indices that the user's sampler has given for batches that are not yet consumed.
+
+        DataLoader prefetches, so the sampler's state is ahead of the training. A save must therefore keep these too.
+        """
         self.digest = 0
-        """Running checksum of the global batches consumed in this process; equal on ranks that see the same data."""
+        """Running checksum of the batches from a sampler or a stream, to check that all ranks get the same ones."""
 
         if self._kind in {"samples", "shards"}:
             self._batch_index()  # reject an empty or too small dataset early
@@ -219,6 +231,7 @@ class Loader:
             self._plans = None
 
     def _read_by_index(self, options: dict[str, Any]) -> Iterator[Share]:
+        # DataLoader takes plans from `plans` ahead of time. `arrived` returns the plan of the batch that it has loaded.
         self._plans = plans = Plans(self.plan, self._ordinal_done)
         dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
         batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
@@ -226,6 +239,7 @@ class Loader:
             plan = plans.arrived()
             self._ordinal_done = plan.batch_id.ordinal
             if self._sampler is not None:
+                # Forget the indices of the batches that are now consumed.
                 self._planned_indices = {
                     ordinal: indices
                     for ordinal, indices in self._planned_indices.items()
@@ -233,6 +247,7 @@ class Loader:
                 }
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
             share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
+            # The plan has a list of keys for each micro-batch, and a sample's key is (epoch, index, seed number).
             yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
 
     def _read_stream(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
@@ -319,6 +334,7 @@ class Loader:
     def _batch_index(self) -> BatchIndex:
         """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
         if self._cached_index is None:
+            # `epochs` supplies each epoch's order of indices. Without it, BatchIndex derives the order from the facts.
             epochs: Epochs | None = None
             if self._kind == "sampler":
                 epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)

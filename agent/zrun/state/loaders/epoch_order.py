@@ -1,14 +1,13 @@
 """Saves the data attributes of a loader's samplers, such as a list that each epoch shuffles in place.
 
-It uses SamplerState, as Session does. A resume returns the samplers to the start of the epoch, lets them draw its order
-again, and then gives them the values that they had at the save. Their generators are EpochReader's job.
+Say that a sampler's list is A when the script creates it, B at the start of the epoch, and C at the save. The saved
+state has B under the key "start", and C under "now". EpochReader resumes in three steps:
 
-A sampler's state has only the attributes that differ from a *baseline*. Say that its list was A when it was created,
-B at the start of the epoch, and C at the save:
+1. `restore(saved, "start")` sets the list to B.
+2. The sampler draws the epoch's order again. EpochReader itself restores the random generators for that.
+3. `restore(saved, "now")` sets the list to C.
 
-    class           baseline    a resume finds    "start" holds    "now" holds
-    EpochOrder      A           A                 B                C
-    RewoundOrder    B           C                 B                C
+Each sampler is tracked by a SamplerState, which returns only the attributes that differ from a *baseline*.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,7 +24,7 @@ from zrun.watch.rank.context import current_rank
 
 
 class EpochOrder:
-    """The samplers of some DataLoaders, for a resume that finds them as the script has created them."""
+    """The samplers of some DataLoaders, for a resume that finds them as the script has created them (A)."""
 
     _baseline = Baseline.FIRST_SEEN
     """The values when this process first saw the sampler, even if each epoch wraps it in a new DataLoader."""
@@ -34,8 +33,10 @@ class EpochOrder:
         self._loaders = [loader for loader in loaders if not isinstance(loader.dataset, IterableDataset)]
         self._samplers = self._follow()
         self._start: list[dict[str, Any]] = []
+        """Each sampler's changed attributes at the start of the epoch."""
 
     def _follow(self) -> list[SamplerState]:
+        """Begin to track each loader's `sampler` or `batch_sampler`."""
         samplers = ((getattr(loader, sampler_attribute(loader)), loader.dataset) for loader in self._loaders)
         return [SamplerState(*pair, attributes_only=True, baseline=self._baseline) for pair in samplers]
 
@@ -64,20 +65,23 @@ class EpochOrder:
         return state
 
     def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
-        """Return to the `moment` "start" or "now". The state of other ranks or other data is ignored."""
+        """Return to the `moment` "start" or "now". Do nothing if the world size or a dataset's length has changed."""
         if saved is not None and saved["layout"] == self._layout():
             for sampler, state in zip(self._samplers, saved[moment], strict=False):
                 sampler.load_state_dict(deepcopy(state))
 
 
 class RewoundOrder(EpochOrder):
-    """The samplers of a captured loop. A resume finds them as they were at the save, since they are variables."""
+    """The samplers of a captured loop, for a resume that finds them as they were at the save (C).
+
+    Capture restores the script's variables, and the samplers with them. So "start" has to undo what the epoch has
+    changed. For that, an instance is created at the start of each epoch, and copies the values (B) as its baseline.
+    """
 
     _baseline = Baseline.COPIED
-    """A copy of the values at the time of `_follow`, which is the start of the epoch."""
 
     def begin_epoch(self) -> None:
-        """Do nothing, because each pass has an instance of its own, which has copied the values."""
+        """Do nothing, because the baseline already has the values at the start of the epoch."""
 
     def restore(self, saved: Mapping[str, Any] | None, moment: str) -> None:
         super().restore(saved, moment)

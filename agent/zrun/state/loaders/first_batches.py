@@ -17,6 +17,7 @@ from zrun.watch.rank.context import current_rank
 
 COMPARED_BATCHES: Final = 8
 _FIELDS: Final = 16
+"""Only so many of a batch's fields are compared. A field is a leaf of the batch, such as the tensor of labels."""
 
 OTHER_ORDER: Final = FoundRisk(
     Risk.BATCH_DIFFERS,
@@ -30,8 +31,9 @@ OTHER_ORDER: Final = FoundRisk(
 class FirstBatches:
     """The digests of each field of a pass's first batches, such as the inputs and the labels.
 
-    A pass calls `add` for each batch. A resumed pass loads the earlier digests, reads COMPARED_BATCHES again, and then
-    asks `have_other_order`. Its saves keep the earlier digests, because the position counts from those batches.
+    A pass over the data calls `add` for each batch. A resumed pass loads the earlier attempt's digests, reads the first
+    COMPARED_BATCHES again, and then asks `have_other_order`.
+
     Nothing is recorded unless one of the `loaders` is over a stream, and all deliver their batches in order.
     """
 
@@ -58,6 +60,7 @@ class FirstBatches:
     def state_dict(self) -> dict[str, Any] | None:
         if not self.is_used:
             return None
+        # After a resume, save the earlier digests again, because the position still counts from those batches.
         return {"layout": self._layout(), "digests": self._earlier or self._digests()}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
@@ -70,7 +73,7 @@ class FirstBatches:
         return not _show_same_order(self._earlier, self._digests())
 
     def _layout(self) -> list[int]:
-        """Other ranks or workers deal the same samples out to other batches."""
+        """Return the numbers of ranks and workers. If they change, the batches differ even with the same order."""
         return [current_rank().world_size, *self._workers]
 
     def _digests(self) -> list[list[int]]:
@@ -91,12 +94,13 @@ def _digest(sample: Any) -> int:
 
 def _show_same_order(earlier: list[list[int]], current: list[list[int]]) -> bool:
     """Return whether the batches may hold the same samples as before, with another random augmentation."""
-    # Only the first batch is independent of the random numbers that the steps have drawn.
+    # An equal first batch is enough. Later ones may differ just because the training steps drew random numbers between
+    # them, while a resume reads them without those steps.
     if earlier[0] == current[0]:
         return True
 
-    # Regroup the digests by field. If one field, such as the labels, varies from batch to batch and repeats its earlier
-    # sequence, the samples are the same.
+    # Regroup the digests by field: [[x1, y1], [x2, y2]] becomes (x1, x2) and (y1, y2). Augmentation changes the inputs
+    # x, but if the labels y repeat their sequence, the samples are the same. A constant field proves nothing.
     earlier_fields = zip(*earlier, strict=False)
     current_fields = set(zip(*current, strict=False))
     return any(len(set(field)) > 1 and field in current_fields for field in earlier_fields)

@@ -38,7 +38,7 @@ class Omission:
                 self._in_files.update(note["found"])
 
     def applies_to(self, shard: StoredShard) -> bool:
-        """Whether the shard is a candidate: it is frozen, is no scalar, and has bytes in the snapshot."""
+        """Whether the shard is a candidate: it is frozen, its `local` shape is not a scalar's, and it has bytes."""
         return shard.name in self._names and bool(shard.local) and shard.end > shard.start
 
     def content_id(self, shard: StoredShard, source: OpenFile) -> str | None:

@@ -1,9 +1,12 @@
 """Restores the newest snapshot that is complete for every rank.
 
 Ranks read their own node's memory, or that of all nodes if a node was lost or ranks have moved. A snapshot is used only
-if it is at least as new as the newest checkpoint and no later attempt resumed from an earlier step. On any problem the
-job falls back to the checkpoints on disk, unless the base model was replaced, which they would not fit either.
-An error of the storage or of a device says nothing against a snapshot, and ends the attempt.
+if it is at least as new as the newest checkpoint and no later attempt resumed from an earlier step.
+
+If no snapshot can be loaded, the job falls back to the checkpoints on disk. Two kinds of problem raise instead:
+
+- The storage or a device fails. The snapshot may be intact, so the next attempt should try it again.
+- Frozen weights that the snapshot omits are no longer in the base model's files. A checkpoint would lack them too.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -52,7 +55,7 @@ class SnapshotRestorer:
         self._warn = warn
         self._node = this_node(consensus.world_size)
         self._reports_for_node = consensus.rank == self._node.ranks.start
-        """Whether this rank reports for its node."""
+        """True on each node's first rank, which tells the other nodes what this node's memory holds."""
         self._gathered = gathered
         self._incomplete: list[str] = []
         """Why snapshots were incomplete. The first reason is shown if no snapshot can be restored."""
@@ -73,6 +76,7 @@ class SnapshotRestorer:
         Raises FrozenMissingError on every rank if omitted tensors cannot be found, unless that change is `allowed`.
         """
         for (key, is_local), snapshot in self._candidates(directory):
+            # `_try_load` is collective, so a rank calls it even if its snapshot is incomplete. It then fails on all.
             failure = self._try_load(snapshot, train_state, fingerprint, allowed)
             if failure is not None and failure.may_be_transient:
                 failure = self._try_load(snapshot, train_state, fingerprint, allowed)
@@ -110,7 +114,7 @@ class SnapshotRestorer:
             memory = index.build_index(find_local_files(), self._job)
             for key in memory.newest_keys():
                 if memory.worlds[key] != self._consensus.world_size:
-                    continue
+                    continue  # taken with another world size; see `_to_assemble_across_nodes`
                 snapshot = memory.assemble(key, self._node.ranks)
                 if isinstance(snapshot, str):
                     incomplete.append((key.step, snapshot))
@@ -136,7 +140,10 @@ class SnapshotRestorer:
             return {"error": str(error)}
 
     def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
-        """Return the snapshots that may need other nodes, or that have another world size."""
+        """Return this node's snapshots that could be put together from the shards on all nodes.
+
+        With several nodes, that is all of them. A single node needs that only for those of another world size.
+        """
         keys = memory.newest_keys() if self._reports_for_node else []
         return [key for key in keys if self._node.nodes > 1 or memory.worlds[key] != self._consensus.world_size]
 
@@ -203,6 +210,7 @@ class SnapshotRestorer:
         if reason is not None:
             return _Failure(reason, self._consensus.on_any_rank(may_be_transient))
 
+        # If any rank lacks frozen tensors, this raises on all, unless the user has allowed that.
         origin = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
         check_frozen(self._consensus, allowed, self._warn, origin, lacking)
         return None

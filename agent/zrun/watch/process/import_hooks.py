@@ -21,6 +21,7 @@ class _Finder:
     def __init__(self) -> None:
         self.waiting: dict[str, list[Callable[[ModuleType], object]]] = {}
         self._searching: set[str] = set()
+        """The names being looked up. Another finder may delegate back to this one, which must not recurse."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in self.waiting or name in self._searching:

@@ -46,6 +46,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     if not folder:
         return
     profiler = Profiler(patches.module, rank, Path(folder))
+    # Every hooked function but _STOP is a way for the script to open a profiler, to which zrun's must give way.
     special = {_START: profiler.script_starts, _STOP: profiler.script_stops}
     for target in patches.targets(Kind.WRAPPER):
         patches.around(target, special.get(target, profiler.give_way))
@@ -55,7 +56,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def _peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10  # from KiB
 
 
 @dataclass(slots=True)
@@ -74,10 +75,15 @@ class _Recording:
 class Profiler:
     """Starts torch's profiler at the end of a step, and stops it at the end of a later one.
 
-    torch's profiler belongs to the thread that started it, and a process can have only one. So the script's own always
-    wins: a request is refused while that is open, and a recording ends just before the script opens it. The watcher
-    thread has a recording ended if it grows too long or large, as when an evaluation follows. Starting and stopping
-    have phases of their own, so the watchdog does not take the pauses for a hang. An error only fails the request.
+    Only the thread that started torch's profiler can stop it, and a process can have only one. A recording ends in:
+
+        _advance             once the requested steps are done
+        _end_between_steps   once it is too long or large, as when an evaluation follows. `poll` finds that on zrun's
+                             watcher thread, and sends _END_SIGNAL to the main thread.
+        give_way             just before the script opens its own profiler. While that is open, requests are refused.
+        _end_at_exit         when the script ends
+
+    An error only fails the request.
     """
 
     def __init__(self, torch: Any, rank: RankContext, folder: Path) -> None:
@@ -106,7 +112,7 @@ class Profiler:
         """At the end of a step, begin a requested recording, or count the step and end the recording if it is full."""
         recording = self._recording
         if self._is_capturing_graph():
-            return
+            return  # the profiler's calls to the device must not fall into the capture of a CUDA graph
 
         if recording is None:
             self._last_request = request
@@ -153,7 +159,7 @@ class Profiler:
             return
         self._recording = None
         if recording.ended.is_set():
-            return  # the signal's handler came in between
+            return  # the handler of _END_SIGNAL has interrupted the lines above, and has ended this recording
 
         with self._switching_phase("writing the profile"), self._answering_errors(recording.request):
             atexit.unregister(self._end_at_exit)
@@ -171,13 +177,16 @@ class Profiler:
     def _end_between_steps(self, *_: object) -> None:
         """Handle _END_SIGNAL. If the profiler cannot stop now, `poll` sends the signal again."""
         recording = self._recording
-        # After a backward pass, torch restores the thread's state, and the profiler with it.
+        # Stopping within a backward pass would not last: torch then restores the thread's state, profiler included.
         in_backward = self._torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public API
         if recording is not None and recording.early_end_reason and not (in_backward or self._is_capturing_graph()):
             self._end_hidden(recording.early_end_reason)
 
     def poll(self, at_boundary: bool) -> None:
-        """On the watcher thread, have the recording ended if it has reached a limit."""
+        """Have the recording ended if it has reached a limit.
+
+        Only the watcher thread's calls count. Those with `at_boundary` come from the training thread, between steps.
+        """
         recording = self._recording
         if recording is None or at_boundary or self._rank.heartbeat is None:
             return
@@ -188,6 +197,7 @@ class Profiler:
         elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
             recording.early_end_reason = "the rank's memory grew too much"
 
+        # The handler is missing if another thread than the main one trains. `_advance` then ends the recording.
         if recording.early_end_reason and signal.getsignal(_END_SIGNAL) == self._end_between_steps:
             _thread.interrupt_main(_END_SIGNAL)  # type: ignore[arg-type]  # a real-time signal has no name
 
@@ -203,12 +213,14 @@ class Profiler:
 
     def give_way(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """End the recording before the script opens a profiler."""
+        # The lock waits for another thread's start or stop. If `_is_switching` is still set, this is zrun's own call.
         with self._switching:
             recording = None if self._is_switching else self._recording
         if recording is not None:
             recording.early_end_reason = "the script has started its own profiler"
             self._end_hidden(recording.early_end_reason)
-            recording.ended.wait(LONGEST_S)  # if the script does so on another thread
+            # If the recording is another thread's, that call has done nothing. Wait until its own thread ends it.
+            recording.ended.wait(LONGEST_S)
         return original(*args, **kwargs)
 
     def script_starts(self, original: Callable[..., Any], profile: Any, /) -> Any:
@@ -238,7 +250,10 @@ class Profiler:
 
     @contextlib.contextmanager
     def _switching_phase(self, name: str) -> Iterator[None]:
-        """Show the block as a phase of its own, unless the script has ended."""
+        """Surround a start or stop of zrun's profiler.
+
+        Unless the script has ended, the pause is shown as a phase of its own, so that it is not taken for a hang.
+        """
         heartbeat = None if self._rank.over else self._rank.heartbeat
         previous_phase = self._rank.phase()
         with self._switching, warnings.catch_warnings():

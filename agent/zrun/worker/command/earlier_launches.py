@@ -1,8 +1,11 @@
 """Finds out whether a Lightning script's unfinished run must be resumed as a launch of several ranks.
 
-Usually the script's process stays rank 0 and adds the other ranks to its job (spawned/lightning.py). If it cannot, and
-always up to zrun 0.4.0, all ranks start anew as a separate job, a launch. Only another launch can resume such a run, so
-the script must then take that way again.
+When `zrun python train.py` reaches a Trainer with several devices, zrun has two ways to start the ranks:
+
+1. The script's process stays rank 0, and adds the other ranks to its job (spawned/lightning.py). This is the usual way.
+2. All ranks start anew as a separate job, a *launch*. This is the fallback, and was the only way up to zrun 0.4.0.
+
+Only a launch can resume the run of a launch. So if there is such a run to resume, zrun must take the second way again.
 """
 
 import json

@@ -62,7 +62,7 @@ def install_invitation(patches: Patches, rank: RankContext) -> None:
     env.put(env.INVITATION, str(Path(env.get(env.SHM_DIR), "invitation")))
     # Bring the invitation up to date at each audit event that starts a process.
     patches.listen(lambda *_: rank.part(_Spawner).invite())
-    joining.watch()
+    joining.watch()  # installs the hooks that notice a process group, and the exits of children
 
 
 class _Spawner:

@@ -75,6 +75,7 @@ class Gateway:
 
         self._api: ASGIApp | None = None
         self._launch_routes = serve_launch(commands, self._pass_to_api)
+        """Serves case 3 above, and passes any other request on to FastAPI."""
         self._agents = agents_endpoint(cluster, self.admission)
 
         # The middleware passes authenticated requests to `route`, and counts wrong tokens in the rate limiter.

@@ -225,7 +225,8 @@ class HeartbeatReader:
         return status if is_current and self._u64(layout.DEVICE_LOCK) == lock else None
 
     def ring(self) -> list[CollectiveRecord]:
-        """Return the ring's collectives, and the unfinished ones that were kept when it lost them, oldest first."""
+        """Return the rank's recent collectives, oldest first."""
+        # When the ring overwrites a group's oldest unfinished collective, the rank keeps that in an extra slot.
         lost = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))
         latest = self._records(layout.RING_AT, layout.RING_SLOTS, after=0)
         return sorted([*lost, *latest], key=lambda record: record.sequence)

@@ -73,7 +73,7 @@ def list_snapshot_files(folder: str) -> dict[int, dict[str, str]]:
 def allocated_bytes(path: str) -> int:
     """Return the memory that a file uses, which is less than its size if it has holes. 0 if it is inaccessible."""
     try:
-        return _BLOCK * os.stat(path).st_blocks  # noqa: PTH116 - likewise
+        return _BLOCK * os.stat(path).st_blocks  # noqa: PTH116 - called often, and pathlib is slower
     except OSError:
         return 0
 

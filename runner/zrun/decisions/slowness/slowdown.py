@@ -18,11 +18,13 @@ from zrun.wire.findings import Finding
 CODE: Final = "slowdown"
 MIN_FACTOR: Final = 1.3
 RECOVERED_FACTOR: Final = 1.15
+
+# Levels are measured over *windows* of a few consecutive steps. The recent windows are compared with the earlier ones.
 RECENT_WINDOWS: Final = 20
 MIN_EARLIER_WINDOWS: Final = 5
 MIN_WINDOW_STEPS: Final = 3
 MIN_WINDOW_S: Final = 0.75
-"""Readings come about once a second."""
+"""Readings come about once a second, so each of them can close a window."""
 MAX_WINDOW_S: Final = 15.0
 _WINDOWS_PER_ATTEMPT: Final = 200
 """A window lasts the attempt's age divided by this number, within MIN_WINDOW_S and MAX_WINDOW_S."""
@@ -30,6 +32,7 @@ _MAX_EARLIER_WINDOWS: Final = 100
 _CHANGED_SHARE: Final = 0.9
 """The share of the recent windows that must be closer to the new speed than to the old one."""
 _STANDARD_ERRORS: Final = 5.0
+"""A change must be this many times its standard error."""
 _ERROR_OF_MEDIAN: Final = 1.3
 """For n normal values, the median's standard error is this factor * median(|successive differences|) / sqrt(n)."""
 
@@ -93,7 +96,7 @@ class SlowdownDetector:
         self._window_start = mean
         self._windows.append(_Window(window_start.steps, spent, math.log(training_s / spent.steps)))
         if len(self._windows) > _MAX_EARLIER_WINDOWS + 2 * RECENT_WINDOWS:
-            # Thin out the older ones, but keep the first: they show a slowdown that has crept in.
+            # Delete windows 50, 52, ..., 98. The first 50 stay, because a gradual slowdown shows only against them.
             del self._windows[_MAX_EARLIER_WINDOWS // 2 : _MAX_EARLIER_WINDOWS : 2]
         return True
 
@@ -130,11 +133,14 @@ def _has_changed(earlier: Sequence[float], recent: Sequence[float]) -> bool:
     if abs(change) < math.log(MIN_FACTOR):
         return False
 
+    # Count the recent windows that are more than halfway from the old median to the new one.
     changed_windows = sum((level - usual) / change > 1 / 2 for level in recent)
+
     error = math.hypot(_error_of_median(earlier), _error_of_median(recent))
-    # A second estimate of the same error, with the noise taken from all windows together.
+    # A few earlier windows may agree by chance, which makes that error too small. So also estimate the earlier median's
+    # error from the noise of all windows. The factor, sqrt(all / earlier), scales it to the number of earlier ones.
     pooled_error = _error_of_median([*earlier, *recent]) * math.sqrt(1 + len(recent) / len(earlier))
-    is_beyond_noise = abs(change) >= _STANDARD_ERRORS * max(error, pooled_error)  # a few windows may agree by chance
+    is_beyond_noise = abs(change) >= _STANDARD_ERRORS * max(error, pooled_error)
     return changed_windows >= _CHANGED_SHARE * len(recent) and is_beyond_noise
 
 

@@ -1,10 +1,10 @@
-"""Builds the dashboard's views of a job: its history (`story`) and live status (`now`).
+"""Builds the dashboard's views of a job: `live_view`, which changes all the time, and `history_view`.
 
 They hold the same information as the status object, but stay cheap at 10,000 ranks: ranks are encoded as bytes
 (rank_grid.py), and details that grow with the world size are fetched on demand.
 
 A *row* is one rank's packed heartbeat, and a *block* holds the rows of one node. A *mirror* is the copy of a node's
-snapshot on its neighbour. `standstill` says since when the job has made no progress.
+snapshot on its neighbour.
 """
 
 import math
@@ -61,12 +61,13 @@ class LiveReports:
     left_behind: Sequence[str] = ()
     """Descriptions of processes or files that the nodes could not remove."""
     copies: Sequence[tuple[int, int] | None] = ()
-    """(step, bytes) in the memory of each node of the newest attempt."""
+    """(step, bytes) of the snapshot on each node of the newest attempt, or None for a node without one."""
     saves: SaveSeconds = field(default_factory=dict)
     """The seconds for which saves have blocked training, by attempt."""
     standings: Callable[[str], Standings] = lambda _: {}
-    """Returns the positions of a node's stalled ranks."""
+    """Given a node's name, returns which collectives its stalled ranks have reached."""
     standstill: Standstill = ADVANCING
+    """Since when the job has made no progress."""
     missing_mirrors: Sequence[str] = ()
     """Each node's reason for having no usable mirror; an empty text if all is well."""
     mirrored_step: int = 0

@@ -1,10 +1,11 @@
 """Builds the JSON views of an incident: root cause, secondary failures and cost.
 
-An incident has up to two sources, and most fields prefer the first. `verdict.failure` is the record of the rank that
-caused it. `suspected` is the hang detector's report, whose *roll call* says which ranks wait in which collective.
+The views draw on these parts of an incident. Where both the verdict and the hang report know a value, the verdict wins.
 
-`incident.suspicion` is true as long as a hang is only suspected. A failure's `growth` is a leak that has led to it. The
-failing line is then arbitrary, and is left out.
+    incident.verdict           the root cause, or None until it is known
+    incident.verdict.failure   the record of how the rank at fault has ended, if there is one
+    incident.suspected         the *hang report* from the hang detector, if it has made one
+    incident.suspicion         a flag: the hang is only suspected, and has not ended the attempt
 """
 
 from collections.abc import Callable, Sequence
@@ -62,6 +63,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
         nodes = []
 
     description, details = describe_cause(job, incident, nodes)
+    # `growth` is a leak that has led to the failure. The failing line is then arbitrary, so the view leaves it out.
     growth = failure.growth if failure is not None else None
     where = _first_known(failure.where if failure else None, stall.where if stall else None)
     # If zrun has ended the rank, its exit code and signal say nothing about the cause. Nor does its error code, unless
@@ -74,7 +76,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     because: list[str] = []
     if verdict is not None:
         rank = verdict.rank
-        ranks = list(verdict.alike)
+        ranks = list(verdict.alike)  # the ranks that share the root cause
         because = list(verdict.because)
     elif suspected is not None:
         ranks = list(suspected.ranks)
@@ -135,18 +137,19 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
 
 
 def _after_step(job: Job, failure: Failure) -> int | None:
-    """Return the last completed step, if the rank failed outside its steps.
+    """Return N for "failed after step N", or None if the rank failed inside a step.
 
-    `after_step` was taken at the exception, and `completed_step` at the rank's end. By then, an exception from within a
-    step may have left the loop, so `completed_step` is not used for such an exception. Before V8, it was.
+    `failure.after_step` was taken at the exception, and `failure.completed_step` only when the rank ended.
     """
+    # An exception inside a step leaves the loop, so at its end the rank seems to be outside its steps. `completed_step`
+    # would then mislead. Jobs that were journaled under an older policy version keep their old answer.
     if job.policy >= Policy.V8 and failure.exception and failure.phase in {"first_step", "step"}:
         return failure.after_step
     return failure.after_step or failure.completed_step
 
 
 def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
-    """Return the summary with all structured evidence: failures, roll call and lost nodes."""
+    """Return the summary with all structured evidence. Its roll call says which ranks wait in which collective."""
     verdict = incident.verdict
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
@@ -201,7 +204,7 @@ def _path_views(incident: Incident) -> list[dict[str, Any]]:
 
 
 def _stall_of_culprit(incident: Incident) -> Suspected | None:
-    """Return the suspicion, unless the cause has turned out to be the failure of another rank."""
+    """Return the hang report, unless the verdict blames a rank that the report does not suspect."""
     verdict = incident.verdict
     stall = incident.suspected
     blames_other_rank = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}

@@ -1,8 +1,11 @@
 """Words the answer of `find_resume_point` for the status object, the verdict and the dashboard.
 
-That answer is a `ResumePoint`: zrun's state, the script's checkpoint, or the start, with the `Obstacle` to a resume. A
-live job has up to three answers. After a rank's failure, the newest snapshot is there. After the loss of a node, only a
-snapshot with a *mirror* is, which is its copy on a neighbouring node. After the loss of all nodes, only the disk is.
+That answer is a `ResumePoint`: zrun's state, the script's checkpoint, or the start, with the `Obstacle` to a resume.
+For a running job, it depends on what is lost:
+
+    a rank      the newest snapshot survives
+    a node      a snapshot survives only if it has a *mirror*, a copy on a neighbouring node
+    all nodes   only the checkpoints on disk survive
 """
 
 from collections.abc import Iterable
@@ -33,11 +36,15 @@ _TRAINING_STATES: Final = {JobState.RUNNING, JobState.STOPPING}
 def resume_point_view(
     job: Job, snapshot_step: int | None = None, missing_mirrors: Iterable[str] = (), mirrored_step: int = 0
 ) -> ResumePointStatus | None:
-    """Describe where the job would continue. Pass `snapshot_step` if the ranks' reports are at hand.
+    """Describe where the job would continue. Return None after a success, or if that is unknown right now.
 
-    `missing_mirrors` has each node's report of its mirror, which is empty if all is well.
-    `mirrored_step` is the newest step of which every node holds its neighbour's snapshot, or 0.
-    Returns None after a success, and while a live job is between two attempts: nobody reports its snapshots then.
+    Args:
+        job: The job's state.
+        snapshot_step: The step of the snapshot that all nodes report, or 0. None if their reports are not at hand, as
+            for a status that is stored on disk. Otherwise the view is *live*, until the job is over.
+        missing_mirrors: Each node's reason for having no usable mirror, or an empty text if it has one.
+        mirrored_step: The newest step of which every node holds its neighbour's snapshot, or 0.
+
     """
     current = job.current
     is_live = snapshot_step is not None and not job.over
@@ -50,7 +57,8 @@ def resume_point_view(
         return None
 
     if not is_live and point.obstacle is Obstacle.NOT_SAVED_YET:
-        point = replace(point, advice="")  # a stored status is read when no coordinator could order a save
+        # The advice is about ordering a save. But a stored status is read when no coordinator could take that order.
+        point = replace(point, advice="")
 
     # In their `protection`, the ranks report what a resume would not restore, and how long it would read data again.
     reread_s = 0
@@ -63,6 +71,7 @@ def resume_point_view(
     if reread_s:
         text += f", and read its data again for about {format_duration(reread_s)}"
 
+    # Find the reason, if there is one, why the snapshot would not survive the loss of a node.
     missing_mirror = None
     if is_live and snapshot_step:
         missing_mirror = next(filter(None, missing_mirrors), None)
@@ -124,15 +133,19 @@ def describe_point(point: ResumePoint) -> str:
     """Complete the sentence "The job would …"."""
     if point.obstacle is Obstacle.NOT_ACCEPTED:
         return "fail again, unless the error is fixed or restart.args makes the script load its checkpoint"
+
     # `origin` is a checkpoint from before the job. A script that has read it evidently has a way to resume.
     if point.obstacle in {Obstacle.NO_KNOWN_WAY, Obstacle.EXPORT} and point.origin:
         text = f"rely on the script, which read {point.origin} at its start, to load its newest save"
         if point.obstacle is Obstacle.EXPORT:
             text += ", without the optimizer's state"
         return text
+
     if point.obstacle is not None:
+        # "as far as zrun knows" follows without a comma, unlike "because" and "unless".
         separator = " " if point.obstacle is Obstacle.NO_OPTIMIZER else ", "
         return f"start over from step 1{separator}{_OBSTACLES[point.obstacle].format(path=point.path)}"
+
     if point.source is ResumeKind.ZRUN:
         text = f"resume from zrun's {'snapshot' if point.tier == 'memory' else 'checkpoint'} of step {point.step}"
     else:

@@ -1,13 +1,15 @@
 """Renames a job's output folder for the set-up of one attempt, and moves its files back.
 
-Some scripts refuse to start if their output folder exists, so they would fail at every restart. zrun then moves the
-folder aside to another name, its *place*, until the script is past that check.
+Some scripts refuse to start if their output folder exists, so they would fail at every restart. For a folder `out`:
 
-The *ledger* is the ranks' log of file operations. It lies in `ledger.node_dir`, whose parent is the run directory.
+1. `set_aside` renames it to `out.aside-JOB-ATTEMPT`. That temporary path is called its *place*.
+2. The script passes its check, and may create a new `out` and write files into it.
+3. `put_back` merges the old files into `out`.
 
-The place is recorded there before the rename, and every later step is a single rename too. So after a kill, whoever
-finds the place can finish the work: a rank, the agent once the ranks have gone, or the next attempt. They take turns;
-see `_turn`.
+The rename is first recorded in the *ledger*, the job's log of file operations, and files return by atomic renames. So
+after a kill, a rank, the agent or the next attempt can finish the work. `_exclusive` lets one of them work at a time.
+
+`ledger.node_dir` is this node's folder in the run directory, so `ledger.node_dir.parent` is the run directory.
 """
 
 import fcntl
@@ -74,15 +76,15 @@ def left_aside(ledger: Ledger) -> dict[Path, Path]:
 def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path], bool] = lambda _: False) -> str:
     """Move all of `place` into `folder`. Return what to tell the user, or "" if another process was first.
 
-    If the set-up has written a file again, the version from `place` gets the name, unless `yields(path)` is true. The
-    other version is moved to zrun's store of kept files.
+    If the set-up has written a file again, the old version from `place` replaces it, unless `yields(path)` is
+    true. The version that loses is not deleted, but moved to a *store*, a folder in which zrun keeps such files.
 
     Raises:
         OSError: If a part stays at `place`.
 
     """
     name = Path(f"displaced-{ledger.attempt}-{secrets.token_hex(3)}")
-    # There are two candidates: one in the run directory, and one beside the folder in case a rename cannot get there.
+    # The preferred store is in the run directory. The other is beside `folder`, in case a rename cannot get that far.
     stores = kept_files.places(ledger.node_dir.parent / kept_files.STORE, name, folder.parent)
     with _turn(ledger):
         if not reads.exists(place):
@@ -104,23 +106,29 @@ def put_back_all(ledger: Ledger) -> None:
 
 
 def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[[Path], bool]) -> None:
-    """Move `place` to `path`, entry by entry if both are folders. The loser of a conflict goes to `displaced`."""
+    """Move `place` to `path`, entry by entry if both are folders.
+
+    If a file exists on both sides, the version that loses goes to one of the paths `displaced`, in the stores.
+    """
     if kept_files.is_folder(place) and kept_files.is_folder(path):
         for part in list(place.iterdir()):
             _merge(part, path / part.name, [store / part.name for store in displaced], yields)
         place.rmdir()
     elif os.path.lexists(path) and not kept_files.is_folder(place) and yields(path):
+        # The new file stays, and the old one goes to a store.
         kept_files.keep(place, displaced, kept_files.move)
     else:
+        # The old file or folder returns, and whatever is in its way goes to a store.
         kept_files.put_back(place, path, displaced)
 
 
 @contextmanager
 def _turn(ledger: Ledger) -> Iterator[None]:
-    """Exclude every other process. Raises OSError.
+    """Exclude every other process, on all nodes. Raises OSError.
 
-    A lock ends with its process, but may hold only within a node, as under Lustre's `localflock`. So its holder also
-    creates a file, the claim. That is named for the attempt, so that a lost node's claim does not stop the next one.
+    A file lock may hold only within a node, as under Lustre's `localflock`. So the lock's holder also creates a file,
+    the *claim*, which excludes the other nodes. Unlike a lock, a claim outlives a killed process. It therefore has the
+    attempt in its name, so that a lost node's claim does not block the next attempt.
     """
     claim = ledger.node_dir.parent / f"output-aside-{ledger.attempt}.claim"
     deadline = time.monotonic() + _CLAIM_WAIT_S
@@ -143,7 +151,8 @@ def _take_claim(claim: Path, node: str) -> bool:
         claim.symlink_to(node)  # one operation creates it and names its owner
     except FileExistsError:
         with suppress(FileNotFoundError):
-            return claim.readlink().name == node  # then its owner has died, since the caller has the lock
+            # A claim of this very node is left from a dead process, because a live one would still hold the lock.
+            return claim.readlink().name == node
         return False
     except OSError:
         pass  # the lock must do: the files have to return even on a full disk, or one without links

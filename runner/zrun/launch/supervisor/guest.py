@@ -87,7 +87,7 @@ class GuestSupervisor(Supervision[Service]):
 
     def terminate(self) -> None:
         """Tell the supervisor that the verdict has been read."""
-        self.hurry = True
+        self.hurry = True  # the loop need no longer keep the coordinator for the viewer
         with suppress(OSError):
             os.write(self._wake, b"!")  # interrupts `wait`, which watches this pipe's other end, `_woken`
 
@@ -123,8 +123,8 @@ class GuestSupervisor(Supervision[Service]):
                 self._disconnect(child)
                 child.not_before = time.monotonic() + _RECONNECT_S
                 return
-        child.started = read_start_time(child.pid)
-        child.born = time.monotonic()
+        child.started = read_start_time(child.pid)  # tells the process from a later one with the same pid
+        child.born = time.monotonic()  # when this service began
 
     def collect_exits(self, now: float) -> None:
         self._shims = [shim for shim in self._shims if shim.poll() is None]

@@ -7,9 +7,6 @@ may then add these events to the *ledger*, the job's log of saves and loads, to 
     resumed     a process has read one of the files before its first step, which counts as a load
     read        it has read one after its first step, which proves nothing yet
     warmed-up   such a late read has turned out to be a load
-
-The `Handover` knows which checkpoint zrun has `passed` to the script, if any. Its `is_shared(attempt)` says whether all
-nodes see the same ledger of that attempt, and so would come to the same answer.
 """
 
 from pathlib import Path
@@ -24,17 +21,11 @@ from zrun.watch.rank.context import RankContext
 
 
 class ResumeEvidence:
-    """Writes this process's reads of checkpoints to the ledger, and finds those of the other processes there.
-
-    Two dicts list the files of earlier attempts by path, oldest first. The tracker updates them as the script runs:
-
-                        has                                        a file that the script replaces or deletes
-        `earlier`       all files, including logs                  is dropped
-        `checkpoints`   those of which a resume has to read one    stays
-    """
+    """Writes this process's reads of checkpoints to the ledger, and finds those of the other processes there."""
 
     def __init__(self, rank: RankContext, ledger: Ledger, handover: Handover, earlier: Files) -> None:
         self.checkpoints = history.checkpoints(earlier)
+        """Earlier attempts' checkpoint files by path, oldest first. A resume has to read one of them."""
         self.references = References(ledger.node_dir, rank.rank)
         self.has_read_lookalike = False
         """The script was given a checkpoint, and has read another file that is named like this job's checkpoints."""
@@ -42,17 +33,26 @@ class ResumeEvidence:
         self._rank = rank
         self._ledger = ledger
         self._handover = handover
+        """Knows which checkpoint zrun has `passed` to the script, if any."""
         self._earlier = earlier
+        """All files of earlier attempts by path, oldest first, including logs.
+
+        When the script replaces or deletes a file, the tracker drops it from here, but not from `checkpoints`.
+        """
         self._name_patterns = {saves.pattern(path.name) for path in self.checkpoints}
         self._saves_read: set[SaveId | None] = set()
-        """None stands for all files whose weights are unknown, such as those that were written in the background."""
+        """The saves that this process has read.
+
+        A file has None for its SaveId if zrun cannot tell which weights it holds, as after a write in the background.
+        """
         self._background_step = 0
-        """The highest step among the files of that kind that were read."""
+        """The highest step among the files without a SaveId that this process has read."""
 
     # How the script was started
 
     @property
     def is_told_to_load(self) -> bool:
+        """Whether zrun has passed the script a checkpoint, or the user's `restart.args` are meant to make it resume."""
         return self._handover.passed is not None or bool(self._rank.settings.restart_args)
 
     @property
@@ -67,7 +67,7 @@ class ResumeEvidence:
     # The reads of this process
 
     def record_read(self, path: Path, place: Path, *, has_stepped: bool) -> bool:
-        """Record the read if it is the first one of a complete file of some save, and return whether it is.
+        """Record that the script has read a file. Return True if it is complete, and the first that it read of a save.
 
         `path` is where the file was saved. It is now at `place`, which differs while zrun has renamed its folder.
         """
@@ -109,6 +109,7 @@ class ResumeEvidence:
         """Return the step of the newest save that was read, or None if the nodes could disagree about it."""
         step: int = max((entry.get("saved_step", 0) for entry in self._reads_of_attempt()), default=0)
         attempts = {file.attempt for file in self.checkpoints.values() if file.step == step}
+        # `is_shared` says that all nodes see the same ledger of an attempt, and so come to the same answer.
         if attempts and all(map(self._handover.is_shared, attempts)):
             return step
         return None
@@ -136,7 +137,11 @@ class ResumeEvidence:
         return Resume(source, candidates, by_zrun=by_zrun, shared=shared, after_warm_up=after_warm_up)
 
     def may_load_later(self) -> bool:
-        """Whether a save is left that the script was told to load, or whose load a reference could confirm."""
+        """Whether it is worth waiting for a load, although the script has not loaded anything yet.
+
+        A checkpoint must still exist. The script must also have been told to load one, or else zrun must have a
+        reference with which it could confirm a late load.
+        """
         remaining_saves = {file.save for path, file in self.checkpoints.items() if path in self._earlier}
         if not remaining_saves:
             return False

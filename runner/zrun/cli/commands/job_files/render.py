@@ -65,7 +65,8 @@ def render_job(
 
     if target == "slurm":
         request = replace(job_input.for_batch_script(spec, find_executable()), options=options)
-    else:  # a pod cannot read the files. It gets their secrets from a Secret.
+    else:
+        # A Kubernetes pod cannot read the env files, so their variables become options. Secrets come from a Secret.
         names = [name for name in job_input.from_files if name not in spec.secret_names]
         launch_options = forward_options((*names, *variables), (), overrides)
         request = RenderRequest(spec, file.absolute(), find_executable(), launch_options, options=options)
