@@ -65,12 +65,12 @@ def shared_writable(pid: int) -> set[FileId]:
     return {_file_id(mapping) for mapping in _WRITABLE_SHARED.finditer(read_proc(pid, "maps"))}
 
 
-def find_in_use(places: Iterable[FileId], waiting: Callable[[], None]) -> set[FileId]:
-    """Return those of `places` that any visible process has mapped or open.
+def find_in_use(files: Iterable[FileId], waiting: Callable[[], None]) -> set[FileId]:
+    """Return those of `files` that any visible process has mapped or open.
 
     `waiting` is called between processes, because the scan is slow on a large machine.
     """
-    wanted = set(places)
+    wanted = set(files)
     needles = [b" %d " % inode for _, inode in wanted]
     in_use: set[FileId] = set()
     for pid in procfs.pids():

@@ -29,7 +29,7 @@ def describe_exit(
 
     ended_by_zrun = worker.signalled_unix is not None
     oom = not ended_by_zrun and attempt.memory.explains_exit(rank, code, signal, at)
-    full = [] if ended_by_zrun or code == 0 else full_disks(attempt.disks)
+    disks_without_room = [] if ended_by_zrun or code == 0 else full_disks(attempt.disks)
 
     dumped = signal in _FATAL_SIGNALS and not ended_by_zrun
     stack = fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks") if dumped else ""
@@ -37,9 +37,9 @@ def describe_exit(
     location = format_location(place, Path(job.spec.workdir)) if place is not None else None
     stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
 
-    held = None if ended_by_zrun or code == 0 else job.memory.held_lately()
+    zrun_memory = None if ended_by_zrun or code == 0 else job.memory.held_lately()
     shortages = attempt.growth.shortages(rank)
-    after = PostMortem(*attempt.memory.usage(rank), tuple(full), stack, location, held, shortages)
+    after = PostMortem(*attempt.memory.usage(rank), tuple(disks_without_room), stack, location, zrun_memory, shortages)
     return e.RankExited(
         rank, worker.pid, exit_code=code, signal=signal, unix=at, last_lines=last_lines, oom=oom, after=after
     )

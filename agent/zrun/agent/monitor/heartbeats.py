@@ -71,7 +71,7 @@ class _ProcessSample:
     """The start of the current window. The two fields above are the totals at that time."""
     cpu: float = 0.0
     """The cores used in the last window."""
-    moving: bool = False
+    busy_io: bool = False
     """Whether its I/O in the last window exceeded BUSY_IO, during a stall. This gives the flag IO_MOVING."""
     transfers: bool = False
     """Whether it has printed or moved any notable data during a stall, even slowly (activity.py)."""
@@ -91,7 +91,7 @@ class HeartbeatMonitor:
     """
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
-        self._pids: set[int] = set()
+        self._rank_pids: set[int] = set()
         self._samples: dict[int, _ProcessSample] = {}
         self._readers: dict[int, HeartbeatReader] = {}
         for rank in ranks:
@@ -103,7 +103,7 @@ class HeartbeatMonitor:
         self.stack_activity = StackActivity()
         self.activity = Activity()
         self._waiting = Waiting()
-        self._waiting_at = now
+        self._waits_checked_at = now
 
     def add_rank(self, rank: int, block: Path, now: float) -> None:
         self._readers[rank] = HeartbeatReader(block)
@@ -128,8 +128,8 @@ class HeartbeatMonitor:
             return heartbeat
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
-        cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
-        if cpu >= WORKING_CPU or moving or sample.active or sample.state in "RD":
+        cpu, busy_io = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
+        if cpu >= WORKING_CPU or busy_io or sample.active or sample.state in "RD":  # running, or waiting for I/O
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
 
@@ -137,7 +137,7 @@ class HeartbeatMonitor:
         """Return the ranks that computed, moved data or printed when the rows were last built."""
         samples = self._samples.items()
         return frozenset(
-            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.moving or sample.transfers
+            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.busy_io or sample.transfers
         )
 
     def any_stopped(self) -> bool:
@@ -170,8 +170,8 @@ class HeartbeatMonitor:
     def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return the kind of wait for each rank that is suspected of a hang but waits on purpose."""
         # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
-        disturbed = self.activity.may_be_dumping(self._waiting_at)
-        self._waiting_at = now
+        disturbed = self.activity.may_be_dumping(self._waits_checked_at)
+        self._waits_checked_at = now
 
         waits = {}
         for worker in living:
@@ -222,7 +222,7 @@ class HeartbeatMonitor:
     def sample(self, pids: dict[int, int], now: float) -> None:
         """Sample each live rank's process state and track how long it has been stopped."""
         elapsed_s = self._clock.tick(now)
-        self._pids = set(pids.values())
+        self._rank_pids = set(pids.values())
         for rank, sample in self._samples.items():
             stat = procfs.read_stat(pids[rank]) if rank in pids else None
             sample.state = stat.state if stat else "?"
@@ -261,9 +261,9 @@ class HeartbeatMonitor:
                 flags=RowFlag.ALIVE if worker.alive and worker.pid else RowFlag(0),
             )
 
-        cpu, moving = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
+        cpu, busy_io = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
         stopped = sample.state in ("T", "t")
-        flags = _flags(worker, heartbeat, moving=moving)
+        flags = _flags(worker, heartbeat, busy_io=busy_io)
         # An UNSEEN rank has called exec, and has no watcher any more.
         is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
         if is_observable and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
@@ -301,40 +301,37 @@ class HeartbeatMonitor:
     def _measure_usage(
         self, worker: WorkerRecord, sample: _ProcessSample, now: float, still_s: float
     ) -> tuple[float, bool]:
-        """Return the rank's CPU use and whether it is busy with I/O, including children, which may do the training.
+        """Return the cores that the rank uses, and whether it is busy with I/O.
 
-        `still_s` is the time since the rank's last progress. At most once per WINDOW_S, this updates the `sample`:
-
-            cpu         the cores used since the last update
-            moving      heavy I/O, as in a save; it gives the flag IO_MOVING
-            transfers   any notable output or traffic during a stall
-            active      `transfers`, or a child process that is newer than the stall; it gives the flag ACTIVE
-
-        `moving` needs the whole window to lie within the stall, so that the last step's save does not count.
+        `still_s` is the time since the rank's last progress. The `sample` is updated at most once per WINDOW_S.
         """
         elapsed_s = now - sample.window_start_at
         if elapsed_s < WINDOW_S:
-            return sample.cpu, sample.moving and worker.alive
+            return sample.cpu, sample.busy_io and worker.alive
 
         if worker.alive and worker.pid:
-            family = [worker.pid, *procfs.descendants(worker.pid, self._pids)]
+            # Include the rank's children, which may do the training, except those that are ranks themselves.
+            descendants = procfs.descendants(worker.pid, self._rank_pids)
+            family = [worker.pid, *descendants]
             sample.io = sum(_io_bytes(pid) for pid in family)
             sample.cpu_s = sum(_cpu_s(pid) for pid in family)
-            is_still = still_s >= STILL_S
-            sample.transfers = is_still and self.activity.transfers(worker.rank, family, sample.io, still_s, now)
-            sample.active = sample.transfers or (
-                is_still and Flag.IN_LOADER not in worker.flags and has_new_child(family[1:], now - still_s)
-            )
+
+            is_stalled = still_s >= STILL_S
+            sample.transfers = is_stalled and self.activity.transfers(worker.rank, family, sample.io, still_s, now)
+            # While the rank waits for a DataLoader, a new child may just be that loader's worker, which may be hung.
+            new_child_counts = is_stalled and Flag.IN_LOADER not in worker.flags
+            sample.active = sample.transfers or (new_child_counts and has_new_child(descendants, now - still_s))
 
         if sample.cpu_s >= sample.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
             sample.cpu = (sample.cpu_s - sample.window_start_cpu_s) / elapsed_s
-        is_busy_with_io = sample.moving = (
-            still_s >= elapsed_s and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
-        )
+        # I/O from before the stall, such as the last step's save, must not count.
+        is_window_in_stall = still_s >= elapsed_s
+        sample.busy_io = is_window_in_stall and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
+
         sample.window_start_cpu_s = sample.cpu_s
         sample.window_start_io = sample.io
         sample.window_start_at = now
-        return sample.cpu, is_busy_with_io and worker.alive
+        return sample.cpu, sample.busy_io and worker.alive
 
 
 def _device_positions(
@@ -356,7 +353,7 @@ def _device_positions(
     return positions
 
 
-def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> RowFlag:
+def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, busy_io: bool) -> RowFlag:
     conditions = {
         RowFlag.ALIVE: worker.alive and bool(worker.pid),
         RowFlag.IN_COLLECTIVE: heartbeat.in_collective,
@@ -365,7 +362,7 @@ def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, moving: bool) -> 
         RowFlag.RECORDER: Flag.RECORDER in heartbeat.flags,
         RowFlag.FINISHED: worker.finished,
         RowFlag.FAILED: not worker.alive and not worker.finished,
-        RowFlag.IO_MOVING: moving,
+        RowFlag.IO_MOVING: busy_io,
         RowFlag.ERROR_REPORT: worker.error_report is not None,
         RowFlag.IN_LOADER: Flag.IN_LOADER in heartbeat.flags,
         RowFlag.STEPPING: heartbeat.completed > 0,

@@ -28,7 +28,7 @@ _UNIX_LISTENS: Final = "00010000"
 """The flags of a listening socket in /proc/net/unix."""
 _READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x0 "}.get(platform.machine(), "?")
 """The start of /proc/PID/syscall during read(0, ...)."""
-_ASKS: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
+_ASKS_FOR_INPUT: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
 _LONGEST_SOURCE: Final = 1 << 20
 
 # Columns of /proc/net/tcp and /proc/net/unix
@@ -44,12 +44,12 @@ _UNIX_INODE: Final = 6
 class _Stall:
     """What is known about one stall of one rank."""
 
-    place: object
+    progress: object
     """The rank's counters of progress. Once they change, this stall is over."""
     stack: str = ""
-    found: Wait | None = None
+    reason: Wait | None = None
     """The reason that the latest stack has shown, if any."""
-    switches: dict[int, int] = field(default_factory=dict)
+    sleep_counts: dict[int, int] = field(default_factory=dict)
     """How often each process has gone to sleep so far, by pid."""
     woke_at: list[float] = field(default_factory=list)
     """The times of the latest wake-ups, at most WAKE_UPS of them."""
@@ -65,40 +65,44 @@ class Waiting:
     def __init__(self) -> None:
         self._stalls: dict[int, _Stall] = {}
 
-    def examine(self, rank: int, pid: int, place: object, stack: str, bound: Collection[int]) -> None:
+    def examine(self, rank: int, pid: int, progress: object, stack: str, bound: Collection[int]) -> None:
         """Look for a reason to wait in a new stack sample. `bound` has the inodes of the sockets bound from Python."""
         stall = self._stalls.get(rank)
-        if stall is None or stall.place != place:
-            stall = self._stalls[rank] = _Stall(place)
+        if stall is None or stall.progress != progress:
+            stall = self._stalls[rank] = _Stall(progress)
         stall.stack = stack
 
         source, line = _user_source(stack)
-        if "grpc/_server.py" in stack or listens([pid, *procfs.descendants(pid)], bound):
-            stall.found = Wait.LISTENS
-        elif reads_stdin(pid) or _ASKS.search("".join(source.split("\n")[line - 1 : line])):
-            stall.found = Wait.READS_STDIN
+        line_text = "".join(source.split("\n")[line - 1 : line])  # empty if the source or the line is unknown
+        runs_grpc_server = "grpc/_server.py" in stack
+        if runs_grpc_server or listens([pid, *procfs.descendants(pid)], bound):
+            stall.reason = Wait.LISTENS
+        elif reads_stdin(pid) or _ASKS_FOR_INPUT.search(line_text):
+            stall.reason = Wait.READS_STDIN
         else:
-            stall.found = Wait.POLLS if sleeps_in_polling_loop(source, line) else None
+            stall.reason = Wait.POLLS if sleeps_in_polling_loop(source, line) else None
 
-    def reason(self, rank: int, pid: int, place: object, now: float, *, disturbed: bool) -> Wait | None:
+    def reason(self, rank: int, pid: int, progress: object, now: float, *, disturbed: bool) -> Wait | None:
         """Count the rank's wake-ups since the previous call, and return what it waits for, or None.
 
         `disturbed` says that the agent itself may have woken the rank meanwhile, so those wake-ups do not count.
         """
         stall = self._stalls.get(rank)
-        if stall is None or stall.place != place:
+        if stall is None or stall.progress != progress:
             return None
 
-        before = stall.switches
-        stall.switches = {poller: _switches(poller) for poller in _pollers(pid, stall.stack)}
+        before = stall.sleep_counts
+        stall.sleep_counts = {poller: _count_sleeps(poller) for poller in _pollers(pid, stall.stack)}
         wake_ups = 0
         if not disturbed:
             # A process that has gone to sleep again must have woken up. One that is seen for the first time adds 0.
-            wake_ups = sum(count - before.get(poller, count) for poller, count in stall.switches.items())
+            wake_ups = sum(count - before.get(poller, count) for poller, count in stall.sleep_counts.items())
 
         recent = [at for at in stall.woke_at if now - at < WAKE_UP_WINDOW_S]
-        stall.woke_at = [*recent, *[now] * min(wake_ups, WAKE_UPS)][-WAKE_UPS:]
-        return stall.found or (Wait.POLLS if len(stall.woke_at) == WAKE_UPS else None)
+        recent += [now] * min(wake_ups, WAKE_UPS)
+        stall.woke_at = recent[-WAKE_UPS:]
+        is_polling = len(stall.woke_at) == WAKE_UPS
+        return stall.reason or (Wait.POLLS if is_polling else None)
 
 
 def listens(family: Iterable[int], bound: Collection[int]) -> bool:
@@ -116,13 +120,13 @@ def listens(family: Iterable[int], bound: Collection[int]) -> bool:
 
     rows = [row for name in ("tcp", "tcp6") for row in socket_table(name) if int(row[_TCP_INODE]) in open_inodes]
     # torch's store listens on a port to which these same processes are connected.
-    not_servers = {_NCCL_RAS_PORT, *(_port(row[_TCP_REMOTE]) for row in rows)}
+    torch_ports = {_NCCL_RAS_PORT, *(_port(row[_TCP_REMOTE]) for row in rows)}
     # gloo and NCCL listen on ports that the kernel chooses, from this range.
     low, high = map(int, (read_or_empty(procfs.PROC / "sys/net/ipv4/ip_local_port_range") or "32768 60999").split())
     for row in rows:
         if row[_TCP_STATE] == _LISTEN:
             port = _port(row[_TCP_LOCAL])
-            may_be_torchs = low <= port <= high or port in not_servers
+            may_be_torchs = low <= port <= high or port in torch_ports
             if int(row[_TCP_INODE]) in bound or not may_be_torchs:
                 return True
     return False
@@ -148,14 +152,16 @@ def sleeps_in_polling_loop(source: str, line: int) -> bool:
     except (SyntaxError, ValueError, RecursionError):
         return False
 
-    def sleeps(statement: ast.stmt) -> bool:
+    def is_sleep_at_line(statement: ast.stmt) -> bool:
         has_line = statement.lineno <= line <= (statement.end_lineno or 0)
         call = statement.value if has_line and isinstance(statement, ast.Expr) else None
         return isinstance(call, ast.Call) and ast.unparse(call.func).endswith("sleep")
 
     for node in ast.walk(tree):
         for block in _blocks(node):
-            for index in (index for index, statement in enumerate(block) if sleeps(statement)):
+            for index, statement in enumerate(block):
+                if not is_sleep_at_line(statement):
+                    continue
                 if any(isinstance(later, ast.Continue) for later in block[index:]):
                     return True
                 if isinstance(node, ast.While | ast.For):
@@ -193,7 +199,7 @@ def _pollers(pid: int, stack: str) -> list[int]:
     return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]
 
 
-def _switches(pid: int) -> int:
+def _count_sleeps(pid: int) -> int:
     """Return how often the process's main thread has gone to sleep."""
     return procfs.read_number(procfs.PROC / f"{pid}/task/{pid}/status", "voluntary_ctxt_switches:")
 

@@ -67,13 +67,20 @@ class Fit:
     # Resume
 
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
-        # `loop` exists if zrun also saves its own state, which must then carry the seed too.
-        loop = self._call.loop
-        self._chosen = Selection(None) if self._call.own_state else self._choose(checkpoint_path)
-        self._sealed.take_seed(self._chosen, loop.facts.get("seed", self._seed) if loop is not None else self._seed)
-        if loop is not None:
-            loop.before_restore = self._track_models
-            loop.facts = {"seed": self._sealed.seed}
+        """Wrap Lightning's load of `checkpoint_path`, and pass it the chosen checkpoint instead."""
+        managed_loop = self._call.loop  # None unless zrun saves its own state too
+        restores_zruns_state = self._call.own_state
+        self._chosen = Selection(None) if restores_zruns_state else self._choose(checkpoint_path)
+
+        # The seed in the chosen checkpoint's seal wins over the one that is passed to `take_seed`.
+        if managed_loop is None:
+            self._sealed.take_seed(self._chosen, self._seed)
+        else:
+            # A resume from zrun's own state reads no such seal, so that state carries the seed in its `facts`.
+            self._sealed.take_seed(self._chosen, managed_loop.facts.get("seed", self._seed))
+            managed_loop.before_restore = self._track_models
+            managed_loop.facts = {"seed": self._sealed.seed}
+
         path = self._chosen.path
         if path is None and is_remote(checkpoint_path):
             return original(checkpoint_path, *args, **kwargs)  # only Lightning can read a remote checkpoint
@@ -119,6 +126,10 @@ class Fit:
     def _epoch(self) -> int:
         return int(self.trainer.fit_loop.epoch_progress.current.processed)
 
+    def _seed_epoch(self) -> None:
+        """Seed the current epoch's shuffle. Each call returns the random numbers to the same state."""
+        self._sealed.begin_epoch(self._epoch())
+
     def _set_up_data(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Wrap Lightning's creation of the loaders and their iterator, and restore the position in the data.
 
@@ -127,7 +138,7 @@ class Fit:
         """
         loop = self.trainer.fit_loop
         is_first_call = loop._combined_loader is None  # noqa: SLF001
-        self._sealed.begin_epoch(self._epoch())
+        self._seed_epoch()
         result = original(*args, **kwargs)
 
         batches_done = self._batches_done()
@@ -144,7 +155,7 @@ class Fit:
             # Create the iterator again, in this epoch's order. Within `skipping`, it passes over the trained batches.
             loop._combined_loader.reset()  # noqa: SLF001
             checkpoints.set_sampler_epoch(loaders, self._epoch())
-            self._sealed.begin_epoch(self._epoch())
+            self._seed_epoch()
             with self._sealed.skipping(batches_done):
                 iter(fetcher)
         return result
@@ -158,10 +169,11 @@ class Fit:
         return done if done < loop.max_batches else 0
 
     def _begin_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Seed before and after creating the iterator, to match a resumed epoch, whose iterator already exists."""
-        self._sealed.begin_epoch(self._epoch())
+        """Wrap the start of an epoch, at which Lightning creates the loaders' iterator."""
+        self._seed_epoch()
         result = original(*args, **kwargs)
-        self._sealed.begin_epoch(self._epoch())
+        # Creating the iterator draws random numbers, but a resumed epoch has it already. Seed again, so both agree.
+        self._seed_epoch()
         return result
 
     # Steps

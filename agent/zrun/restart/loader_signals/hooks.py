@@ -79,8 +79,10 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
     # A forked child unpickles nothing. It finds the function here, in `_after_fork`.
     _starting.set_up = set_up
     try:
-        if (getattr(process, "_start_method", "fork") or multiprocessing.get_start_method()) == "forkserver":
-            result = original(process)  # it inherits the server's mask
+        # A Process whose `_start_method` is None uses the default method.
+        start_method = getattr(process, "_start_method", "fork") or multiprocessing.get_start_method()
+        if start_method == "forkserver":
+            result = original(process)  # the child inherits the block from the fork server; see `install_fork_server`
         else:
             result = shield.call_with_sigterm_blocked(original, process)
     finally:

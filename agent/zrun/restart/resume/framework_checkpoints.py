@@ -95,7 +95,7 @@ class FrameworkCheckpoints:
         """True from the choice until the loop starts. An error in that time is blamed on the chosen checkpoint."""
         self._has_chosen_source = False
         """The source was chosen through this object, and not by ZrunCallback."""
-        self._model: ModelChanges | None = None
+        self._model_changes: ModelChanges | None = None
         """Finds the changes to the model that a checkpoint omits: *flags* such as `requires_grad`, and some tensors."""
         self._model_guard = Guard("tracking of module flags", self._rank.warn)
         self._verifier = verifier_of(self._rank)
@@ -243,25 +243,35 @@ class FrameworkCheckpoints:
                 "checkpoint.keep.last=1 and a shorter checkpoint.every.",
             )
 
-    def track_model(self, model: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
+    def track_model(self, create_changes: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
         self._is_loading = False
         chosen = self._chosen or {}
         if chosen.get("finished"):
+            # The training had finished, but goes on after all. `resume_from` has left this report out.
             self._report_inexact_resume()
 
-        with self._guard:  # a load overwrites the groups, but not the defaults
+        with self._guard:
+            # The load has overwritten `param_groups`, so only `defaults` still has the settings of today's script.
             defaults = settings.of_groups((getattr(optimizer, "defaults", {}) for optimizer in optimizers), "optimizer")
             self.optimizers_built(defaults, restored=bool(chosen))
+            # This ends the job if it is about to repeat the training that another run has left unfinished.
             self._identity.give_way_to_unfinished_run(defaults)
 
         if chosen.get("flags"):
-            self._model = model()
-            self._model.restore(chosen["flags"])
+            # The resume is wrong without these flags, so no guard may turn an error into a warning.
+            self._model_changes = create_changes()
+            self._model_changes.restore(chosen["flags"])
         elif self._has_chosen_source and self._tracker is not None:
-            self._model = self._model_guard.wrap(model)()
-        if self._rank.heartbeat is not None and (changes := self._model or self._model_guard.wrap(model)()):
-            self._verifier.use_model(changes.model)
+            # There is nothing to restore, but the leader records the flags with each coming save.
+            self._model_changes = self._model_guard.wrap(create_changes)()
+
+        # Under zrun, every rank has a heartbeat, and its verifier needs the model to check the weights.
+        if self._rank.heartbeat is not None:
+            changes = self._model_changes or self._model_guard.wrap(create_changes)()
+            if changes:
+                self._verifier.use_model(changes.model)
+
         if chosen.get("unsaved"):
             self._rank.report_risk(
                 NOT_RESTORED,
@@ -272,12 +282,15 @@ class FrameworkCheckpoints:
     # Recording saves
 
     @contextmanager
-    def saving(self, locate: Callable[[], str], step: int | None = None, *, lasting: bool = True) -> Iterator[None]:
-        """Record a save before it starts too, because the framework deletes older checkpoints before it returns.
+    def saving(self, find_path: Callable[[], str], step: int | None = None, *, lasting: bool = True) -> Iterator[None]:
+        """Surround the framework's save, and record "saving" before it and "saved" after it.
 
-        A `lasting` save is among the framework's other checkpoints, and replaces zrun's extra save once it is complete.
+        The first record is needed because the framework deletes older checkpoints before it returns. After a kill at
+        that moment, the ledger might otherwise name only deleted checkpoints.
+
+        `lasting` says that the save goes among the framework's other checkpoints, so it can replace an extra save.
         """
-        path = self._guard.wrap(locate)() if self._tracker is not None else None
+        path = self._guard.wrap(find_path)() if self._tracker is not None else None
         if path is None:
             yield
             return
@@ -302,7 +315,7 @@ class FrameworkCheckpoints:
 
     def _describe_save(self, step: int | None) -> dict[str, Any]:
         """Return the ledger's fields for a checkpoint of this moment, most of which say what it omits."""
-        omissions = (self._model_guard.wrap(self._model.capture)() if self._model else None) or {}
+        omissions = (self._model_guard.wrap(self._model_changes.capture)() if self._model_changes else None) or {}
         fields: dict[str, Any] = {
             "flags": {key: omissions[key] for key in FLAGS if key in omissions},
             "after_stop": handed_over(self._rank),  # a signal handler may save in the middle of a step
@@ -351,7 +364,7 @@ class FrameworkCheckpoints:
 
     def close(self) -> None:
         """Let go of the script's objects, because the call is over."""
-        self._model = None
+        self._model_changes = None
         self.omitted = list
         self.on_failure = None
         self.locate = None

@@ -135,23 +135,34 @@ class TrainingIdentity:
         begun_ids = _begun_ids[self._tracker]
         earlier = {training.id: training for training in call_matching.replay(self._tracker.entries, self._rank.rank)}
         state_owner = earlier.get(saved_id or "")
-        call = self._call
 
         # There is no state, or this attempt has reached its training, in this call or before.
         if state_owner is None or saved_id in begun_ids:
             return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
         if self.id in earlier:
             return TrainingMatch.REPEATS
+        return self._match_new_training(state_owner, has_met_earlier=not begun_ids.isdisjoint(earlier))
 
+    def _match_new_training(self, state_owner: TrainingRecord, *, has_met_earlier: bool) -> TrainingMatch:
+        """Relate a call that no earlier attempt has made to the saved training, which this attempt has not reached.
+
+        `has_met_earlier` says whether any call of this attempt has matched an earlier attempt's training.
+        """
+        call = self._call
+        saved_call = state_owner.call
         if state_owner.finished:
-            # This may be the next stage, or else the same training after an edit that has hidden that.
-            is_first_call = begun_ids.isdisjoint(earlier)
-            is_alike = (call.directory, call.signature) == (state_owner.call.directory, state_owner.call.signature)
-            return TrainingMatch.ABANDONS if is_first_call and is_alike and not call.in_loop else TrainingMatch.BEGINS
-        # The same line, outside a loop, cannot be reached again.
-        if call.site != state_owner.call.site or call.in_loop:
+            # A new training after a finished one is normally the script's next stage. But if it looks just like the
+            # saved one, and no call has matched so far, it may be that training, made unrecognizable by an edit.
+            is_alike = (call.directory, call.signature) == (saved_call.directory, saved_call.signature)
+            if is_alike and not has_met_earlier and not call.in_loop:
+                return TrainingMatch.ABANDONS
+            return TrainingMatch.BEGINS
+
+        # The saved training may still come: from another line, or from this line in a later round of a loop.
+        if call.site != saved_call.site or call.in_loop:
             return TrainingMatch.PRECEDES
-        # If an earlier checkpoint goes unused, that is reported anyway, so ABANDONS would report the loss twice.
+        # This call has taken its place. If that leaves a checkpoint unused, the user is warned of the loss anyway, and
+        # ABANDONS would report it twice.
         return TrainingMatch.BEGINS if self.newest_earlier_path else TrainingMatch.ABANDONS
 
     def roll_back(self) -> None:

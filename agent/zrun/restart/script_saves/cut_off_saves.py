@@ -48,11 +48,13 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
 
     Several ranks may call this at once. Files that the save overwrote stay, since nothing older would replace them.
     """
-    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _holds_only(folder, save)]
-    loose = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
-    moved = []
+    # A folder such as checkpoint-200 moves as a whole, as the script may choose it by its number even if it is empty.
+    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _belongs_to(folder, save)]
+    other_files = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
     outermost_folders = [folder for folder in folders if folder.parent not in folders]
-    for path in [*outermost_folders, *loose]:
+
+    moved = []
+    for path in [*outermost_folders, *other_files]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
         # It goes into the folder `preserved`, or failing that, near `path`. If either target exists, it has been moved.
         places = kept_files.places(preserved, name, path.parent)
@@ -62,6 +64,6 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     return moved
 
 
-def _holds_only(folder: Path, save: Save) -> bool:
+def _belongs_to(folder: Path, save: Save) -> bool:
     """Whether the folder has a file of the save, or is still empty. One with only other files, such as logs, stays."""
     return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))

@@ -37,28 +37,33 @@ holders: list[SpaceHolder] = []
 def make_room(error: BaseException | None, target: object = None) -> bool:
     """If the script's `error` comes from a full disk, free what zrun holds there. Return whether to write again.
 
-    `target` is the path that the script was writing, if the caller knows it. The outcomes are:
-
-        another kind of error, or no holder on that disk   False
-        a holder's disk is full                            True, after freeing its space
-        a holder's disk has room by now                    True, since another rank may just have freed space
+    `target` is the path that the script was writing, if the caller knows it.
     """
     rank = current_rank()
-    if error is None or rank.child:
+    if error is None or rank.child:  # a forked child must not delete its rank's files
         return False
+
     with Guard("freeing of disk space", rank.warn):
-        write = failed_writes.examine(with_causes(error), target)  # also for the error report
-        if write is None:
+        # `examine` also notes its result on the exception, where the error report finds it.
+        write = failed_writes.examine(with_causes(error), target)
+        if write is None:  # the error has nothing to do with disk space
             return False
         affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, write)]
-        if write.is_full or write.file is None:  # without a file, a probe has found these holders' disks full
+        if not affected_holders:
+            return False
+
+        # If the file is unknown, `_is_on_failed_disk` has probed these holders' disks, and found them full.
+        if write.is_full or write.file is None:
             for holder in affected_holders:
                 holder.free()
-        elif affected_holders and target is not None:
-            # A caller without a `target` may only want the space freed, so no second call is announced for it.
+            return True
+
+        # The disk has room by now, perhaps because another rank has just freed space, so a second write may succeed.
+        # Only `retrying` passes a `target`. Other callers may not write again, so the warning could be untrue for them.
+        if target is not None:
             rank.warn(f"writing {write.file} has failed although its disk has room, so zrun calls the save once more")
-        return bool(affected_holders)
-    return False
+        return True
+    return False  # the guard has turned an error into a warning
 
 
 def retrying(write: Callable[[], _T], target: object = None) -> _T:

@@ -82,9 +82,11 @@ class CheckpointCheck:
     def report_weights(self, resume: Resume, match: Match) -> None:
         """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
         _, reference, comparison = match
-        if comparison.equal and reference.rank != self._rank.rank and not self._repair_guard.disabled:
+        has_repair_failed = self._repair_guard.disabled
+        if comparison.equal and reference.rank != self._rank.rank and not has_repair_failed:
             # The reference is another rank's, and some tensors match, so this rank has loaded the checkpoint. The rest
-            # may rightly differ: DDP does not synchronize parameters that were unfrozen after wrapping.
+            # may rightly differ: DDP does not synchronize parameters that were unfrozen after wrapping. So count them
+            # as `missing`, which means that they could not be compared.
             comparison = DigestComparison(equal=comparison.equal, missing=[*comparison.missing, *comparison.different])
         if not comparison.different:
             # Confirm the weights only if all of them were compared.

@@ -292,24 +292,27 @@ class Loader:
 
         batches = self._batch_index()
         skipped = []
+        ordinal = after
         while True:
-            after += 1
-            span = batches.span(after)
+            ordinal += 1
+            span = batches.span(ordinal)  # the batch's epoch, and its start and size within that epoch
             if self._epochs is not None and span.epoch >= self._epochs:
                 return None
-            indices = self._planned_indices.get(after) or batches.indices_in(span)
+            indices = self._planned_indices.get(ordinal) or batches.indices_in(span)
             if self._sampler is not None:
-                self._planned_indices[after] = indices
-            batch_id = batches.named(span.epoch, after, indices)
+                self._planned_indices[ordinal] = indices
+            batch_id = batches.named(span.epoch, ordinal, indices)
             if not (self._quarantined and batch_id.is_in(self._quarantined)):
                 break
             skipped.append(batch_id)
 
-        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch.
+        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch. With 8 samples, 2 ranks
+        # and a micro-batch of 2, rank 1 gets (4, 6) and (6, 8).
         share = cut(len(indices), *self._place, self.micro_batch)
-        # A sampler may repeat an index within an epoch, so its samples are seeded by position.
-        draws = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
-        keys = [(span.epoch, index, draw) for index, draw in zip(indices, draws, strict=True)]
+        # A sample's augmentation is normally seeded by its index. But a sampler may repeat an index within an epoch,
+        # and each repeat needs another seed, so there the position in the epoch is used.
+        seed_numbers = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
+        keys = [(span.epoch, index, number) for index, number in zip(indices, seed_numbers, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
         return BatchPlan(batch_id, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
 

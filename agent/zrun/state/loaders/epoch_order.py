@@ -31,20 +31,20 @@ class EpochOrder:
 
     def __init__(self, loaders: Sequence[Any]) -> None:
         self._loaders = [loader for loader in loaders if not isinstance(loader.dataset, IterableDataset)]
-        self._samplers = self._follow()
+        self._samplers = self._track_samplers()
         self._start: list[dict[str, Any]] = []
         """Each sampler's changed attributes at the start of the epoch."""
 
-    def _follow(self) -> list[SamplerState]:
+    def _track_samplers(self) -> list[SamplerState]:
         """Begin to track each loader's `sampler` or `batch_sampler`."""
         samplers = ((getattr(loader, sampler_attribute(loader)), loader.dataset) for loader in self._loaders)
         return [SamplerState(*pair, attributes_only=True, baseline=self._baseline) for pair in samplers]
 
     def begin_epoch(self) -> None:
         """Call before the samplers draw the epoch's order."""
-        self._start = self._changes()
+        self._start = self._changed_attributes()
 
-    def _changes(self) -> list[dict[str, Any]]:
+    def _changed_attributes(self) -> list[dict[str, Any]]:
         return deepcopy([sampler.state_dict() for sampler in self._samplers])
 
     def _at_start(self) -> list[dict[str, Any]]:
@@ -56,7 +56,7 @@ class EpochOrder:
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return None if a snapshot cannot hold the values. A resume then reports a batch that differs."""
-        state = {"layout": self._layout(), "start": self._at_start(), "now": self._changes()}
+        state = {"layout": self._layout(), "start": self._at_start(), "now": self._changed_attributes()}
         try:
             # This only tests whether the values can be encoded.
             encode(state, "", {})
@@ -87,7 +87,7 @@ class RewoundOrder(EpochOrder):
         super().restore(saved, moment)
         if moment == "start":
             # The samplers are back at the start of the epoch, which must be the baseline of later saves.
-            self._samplers = self._follow()
+            self._samplers = self._track_samplers()
 
     def _at_start(self) -> list[dict[str, Any]]:
         # With `undoing`, the changed attributes are returned with their values in the baseline.

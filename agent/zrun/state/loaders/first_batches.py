@@ -16,7 +16,7 @@ from zrun.watch.objects import digests
 from zrun.watch.rank.context import current_rank
 
 COMPARED_BATCHES: Final = 8
-_FIELDS: Final = 16
+_MAX_FIELDS: Final = 16
 """Only so many of a batch's fields are compared. A field is a leaf of the batch, such as the tensor of labels."""
 
 OTHER_ORDER: Final = FoundRisk(
@@ -49,9 +49,10 @@ class FirstBatches:
         """The digests from the earlier attempt, in the same form."""
 
     def add(self, position: int, batch: Any) -> None:
-        if self.is_used and len(self._batches) == position < COMPARED_BATCHES:
+        """Record the batch at `position`, counted from 0, if it is among the first and the next one to be recorded."""
+        if self.is_used and position == len(self._batches) and position < COMPARED_BATCHES:
             with self._guard:
-                self._batches.append([_sample(field) for field in islice(digests.leaves(batch), _FIELDS)])
+                self._batches.append([_begin_digest(field) for field in islice(digests.leaves(batch), _MAX_FIELDS)])
 
     def clear(self) -> None:
         self._batches = []
@@ -77,19 +78,19 @@ class FirstBatches:
         return [current_rank().world_size, *self._workers]
 
     def _digests(self) -> list[list[int]]:
-        self._batches = [[_digest(sample) for sample in batch] for batch in self._batches]
+        self._batches = [[_finish_digest(field) for field in batch] for batch in self._batches]
         return list(self._batches)
 
 
-def _sample(field: Any) -> Any:
+def _begin_digest(field: Any) -> Any:
     """Return the field's digest. A tensor on a device only gets a small copy, so that no step waits for the device."""
     if digests.is_dense(field) and not field.is_cpu:
         return digests.sample_of(field).clone()
     return digests.sampled_digest(field)
 
 
-def _digest(sample: Any) -> int:
-    return sample if isinstance(sample, int) else digests.sampled_digest(sample.cpu())
+def _finish_digest(digest_or_copy: Any) -> int:
+    return digest_or_copy if isinstance(digest_or_copy, int) else digests.sampled_digest(digest_or_copy.cpu())
 
 
 def _show_same_order(earlier: list[list[int]], current: list[list[int]]) -> bool:

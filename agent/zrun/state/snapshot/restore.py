@@ -100,7 +100,8 @@ class SnapshotRestorer:
     def preview(self, directory: StoragePath) -> Progress | None:
         """The progress of the step that `restore` tries first."""
         for _, snapshot in self._candidates(directory):
-            if self._gather_failures(_manifest_problem(snapshot)) is None and not isinstance(snapshot, str):
+            failures = self._gather_failures(_manifest_problem(snapshot))
+            if failures is None and not isinstance(snapshot, str):
                 with self._reader(snapshot) as source:
                     return read_progress(snapshot.manifest, source)
         return None
@@ -123,7 +124,12 @@ class SnapshotRestorer:
         except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
             self._warn(f"the snapshots in memory cannot be read: {type(error).__name__}: {error}")
 
-        report = RankReport(list(complete), incomplete[:1], self._survey_disk(directory), self._scattered(memory))
+        report = RankReport(
+            complete=list(complete),
+            incomplete=incomplete[:1],  # only the newest is ever shown
+            disk=self._survey_disk(directory),
+            scattered=self._to_assemble_across_nodes(memory),
+        )
         for choice in self._agree(report, directory):
             if choice.is_local:
                 yield choice, complete[choice.key]
@@ -139,7 +145,7 @@ class SnapshotRestorer:
         except OSError as error:
             return {"error": str(error)}
 
-    def _scattered(self, memory: SnapshotIndex) -> list[SnapshotKey]:
+    def _to_assemble_across_nodes(self, memory: SnapshotIndex) -> list[SnapshotKey]:
         """Return this node's snapshots that could be put together from the shards on all nodes.
 
         With several nodes, that is all of them. A single node needs that only for those of another world size.
@@ -173,9 +179,9 @@ class SnapshotRestorer:
             except Exception as error:  # the other ranks are waiting
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
 
-        merged = merge.merge_nodes(
-            key, [node for node, _ in self._consensus.distinct(listing)], self._node.number, memory
-        )
+        # Exchange the nodes' lists of shards, and work out from them where each shard can be read.
+        listings = [node_listing for node_listing, _ in self._consensus.distinct(listing)]
+        merged = merge.merge_nodes(key, listings, self._node.number, memory)
         snapshot = merge.gather_snapshot(self._consensus, key, merged)
         if not isinstance(snapshot, str):
             self._gathered[key] = snapshot

@@ -23,21 +23,33 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
         return False
 
     program = arguments[: 2 if arguments[:1] == ["-m"] else 1]
-    launches = []
-    for root in {record.parent for record in Path(context.runs).glob("*/launch-*.json")}:
-        with suppress(OSError, ValueError, KeyError):  # another user's, or one that is being created
-            file = RunFolder(root).spec_json
-            spec = json.loads(file.read_text())
-            if spec["run"][: len(program)] == program and not spec["once_per_node"]:
-                launches.append((file.stat().st_mtime, root))
-    if not launches:
+    run_dir = _find_newest_launch(Path(context.runs), program)
+    if run_dir is None:
         return False
 
-    _, newest_root = max(launches)
     verdict: dict[str, object] = {}
-    with suppress(OSError, ValueError):
-        verdict = json.loads(RunFolder(newest_root).verdict.read_text())
+    with suppress(OSError, ValueError):  # a run that was killed has no verdict
+        verdict = json.loads(RunFolder(run_dir).verdict.read_text())
     state = verdict.get("state")
     # A run that has failed or was stopped resumes only with `--resume`, unless it has merely run out of time.
-    needs_option = state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out")
-    return state != JobState.SUCCEEDED and (not needs_option or "resume" in context.options)
+    if state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out"):
+        return "resume" in context.options
+    return state != JobState.SUCCEEDED
+
+
+def _find_newest_launch(runs_dir: Path, program: list[str]) -> Path | None:
+    """Return the run directory of the newest launch that has started `program` as ranks."""
+    launches = []
+    # The run directory of a launch is recognized by its launch records.
+    for run_dir in {record.parent for record in runs_dir.glob("*/launch-*.json")}:
+        with suppress(OSError, ValueError, KeyError):  # the run is another user's, or is just being created
+            file = RunFolder(run_dir).spec_json
+            spec = json.loads(file.read_text())
+            # With `once_per_node`, the program ran as one ordinary process, and not once per rank.
+            if spec["run"][: len(program)] == program and not spec["once_per_node"]:
+                launches.append((file.stat().st_mtime, run_dir))
+    if not launches:
+        return None
+
+    _, newest_dir = max(launches)
+    return newest_dir

@@ -86,7 +86,9 @@ class SlowdownDetector:
 
     def _add_window(self, mean: Account) -> bool:
         """Close the unfinished window if it has enough steps and seconds, and return whether it was closed."""
-        window_start = self._window_start = self._window_start or mean
+        if self._window_start is None:
+            self._window_start = mean
+        window_start = self._window_start
         spent = mean.since(window_start)
         training_s = spent.total_s - spent.parts_s[Part.EVAL]
         window_s = min(MAX_WINDOW_S, max(MIN_WINDOW_S, mean.total_s / _WINDOWS_PER_ATTEMPT))
@@ -105,20 +107,21 @@ class SlowdownDetector:
         self._reported = [report for report in self._reported if report not in recovered]
         return [Finding("slow", CODE, "", subject=report.finding.subject, over=True) for report in recovered]
 
-    def _take_change(self, usual: float, now: float) -> list[Finding]:
-        """Adopt the new level as the usual one, and return a finding if it is slower."""
+    def _take_change(self, old_level: float, new_level: float) -> list[Finding]:
+        """Drop the windows before the change, which makes the new level the usual one. Report it if it is slower."""
         windows = self._windows
-        change_index = _first_changed([window.level for window in windows], usual, now)
+        change_index = _first_changed([window.level for window in windows], old_level, new_level)
         before = windows[:change_index]
-        self._windows = windows[change_index + 1 :]  # the first may hold steps of both speeds
-        self.steady_since = _step_of_change(
-            windows[change_index - 1 : change_index + 1], math.exp(usual), math.exp(now)
-        )
+        # The window at `change_index` is dropped too, because it may hold steps of both speeds.
+        self._windows = windows[change_index + 1 :]
+        # The speed has changed within that window or the one before it.
+        around_change = windows[change_index - 1 : change_index + 1]
+        self.steady_since = _step_of_change(around_change, math.exp(old_level), math.exp(new_level))
 
-        if now < usual:
+        if new_level < old_level:
             return []
         finding = _describe(self.steady_since, before, self._windows)
-        self._reported.append(_Reported(finding, usual))
+        self._reported.append(_Reported(finding, old_level))
         return [finding]
 
 
@@ -149,12 +152,17 @@ def _error_of_median(levels: Sequence[float]) -> float:
     return _ERROR_OF_MEDIAN * median(abs(after - before) for before, after in pairwise(levels)) / math.sqrt(len(levels))
 
 
-def _first_changed(levels: Sequence[float], usual: float, now: float) -> int:
-    """Return the index that best separates the old level from the new one. It is neither the first nor the last."""
-    # A window votes -1 at the old level and +1 at the new one, so the running sum is lowest at the change.
-    votes = [max(-1.0, min(1.0, 2 * (level - usual) / (now - usual) - 1)) for level in levels]
+def _first_changed(levels: Sequence[float], old_level: float, new_level: float) -> int:
+    """Return the index of the first window at the new level.
+
+    A window votes -1 at the old level, +1 at the new one, and proportionally in between. The sum of the votes before an
+    index is lowest at the change: the votes -1, -1, +1, +1 have the sums 0, -1, -2, -1, which gives index 2.
+    """
+    votes = [max(-1.0, min(1.0, 2 * (level - old_level) / (new_level - old_level) - 1)) for level in levels]
     votes_before = list(accumulate(votes, initial=0.0))
-    return min(range(1, len(levels) - RECENT_WINDOWS // 2), key=votes_before.__getitem__)
+    # Both speeds must be measurable: leave one window before the change, and half of the recent ones after it.
+    possible_indices = range(1, len(levels) - RECENT_WINDOWS // 2)
+    return min(possible_indices, key=votes_before.__getitem__)
 
 
 def _step_of_change(windows: Sequence[_Window], usual_s: float, now_s: float) -> int:

@@ -10,7 +10,7 @@ snapshot on its neighbour.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.decisions.hang.wait_graph import Standings
@@ -135,6 +135,15 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
     }
 
 
+class _ExitKey(NamedTuple):
+    """What the ranks of one ExitGroup have in common."""
+
+    is_secondary: bool
+    exit_code: int | None
+    signal: str | None
+    reason: str
+
+
 def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
     """Group an attempt's identical rank exits, root cause first. Raises IndexError for an unknown attempt."""
     if (attempt := job.find_attempt(number)) is None:
@@ -144,16 +153,17 @@ def group_rank_exits(job: Job, number: int) -> list[ExitGroup]:
         None,
     )
 
-    # A group takes the fields of ExitStatus from its first rank. `not cause` in the key sorts the root cause first.
+    # An ExitGroup has the fields of ExitStatus, which it takes from its first rank, and the list of its ranks.
     status_keys = ExitStatus.__annotations__
-    groups: dict[tuple[Any, ...], ExitGroup] = {}
+    groups: dict[_ExitKey, ExitGroup] = {}
     for rank_exit in rank_exits_view(attempt, ending_incident):
-        key = (not rank_exit["cause"], rank_exit["exit_code"], rank_exit["signal"], rank_exit["reason"])
+        key = _ExitKey(not rank_exit["cause"], rank_exit["exit_code"], rank_exit["signal"], rank_exit["reason"])
         exit_status = {name: value for name, value in rank_exit.items() if name in status_keys}
         group = groups.setdefault(key, cast("ExitGroup", {**exit_status, "ranks": []}))
         group["ranks"].append(rank_exit["rank"])
 
-    return [groups[key] for key in sorted(groups, key=lambda key: (key[0], groups[key]["ranks"][0]))]
+    ordered_keys = sorted(groups, key=lambda key: (key.is_secondary, groups[key]["ranks"][0]))
+    return [groups[key] for key in ordered_keys]
 
 
 def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[PlacedRank]:
@@ -173,21 +183,25 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
 
 
 def _root_cause_ranks(job: Job) -> list[int] | None:
-    """Return the ranks that caused the latest attempt's failure, or None if that is unknown.
-
-    If no verdict names any, they are all ranks that have ended without zrun ending them.
-    """
-    causes = (
-        incident.verdict.alike
-        for incident in reversed(job.incidents)
-        if incident.attempt == job.attempt and incident.verdict is not None
-    )
-    ends = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
-    if cause := next(causes, ()):
+    """Return the ranks that caused the latest attempt's failure, or None if that is unknown."""
+    exits = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
+    if blamed := _ranks_in_verdict(job):
         # A rank that has exited early with code 0 may be the cause, but is not shown as failed.
-        exited = {end.rank for end in ends if end.kind is FailureKind.EARLY}
-        return [rank for rank in cause if rank not in exited]
-    return [end.rank for end in ends if end.kind is not FailureKind.ENDED_BY_US] if ends else None
+        exited_early = {end.rank for end in exits if end.kind is FailureKind.EARLY}
+        return [rank for rank in blamed if rank not in exited_early]
+
+    if not exits:
+        return None
+    # No verdict names a rank, so take all that have ended without zrun ending them.
+    return [end.rank for end in exits if end.kind is not FailureKind.ENDED_BY_US]
+
+
+def _ranks_in_verdict(job: Job) -> Sequence[int]:
+    """Return the ranks that share the root cause, according to the latest attempt's newest verdict."""
+    for incident in reversed(job.incidents):
+        if incident.attempt == job.attempt and incident.verdict is not None:
+            return incident.verdict.alike
+    return ()
 
 
 def _json_safe(value: Any) -> Any:

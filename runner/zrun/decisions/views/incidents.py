@@ -1,6 +1,6 @@
 """Builds the JSON views of an incident: root cause, secondary failures and cost.
 
-The views draw on these parts of an incident. Where both the verdict and the hang report know a value, the verdict wins.
+The views draw on these parts of an incident. Most fields prefer the verdict to the hang report.
 
     incident.verdict           the root cause, or None until it is known
     incident.verdict.failure   the record of how the rank at fault has ended, if there is one
@@ -54,7 +54,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     verdict = incident.verdict
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
-    stall = _stall_of_culprit(incident)
+    hang_report = _relevant_hang_report(incident)
 
     node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
     nodes = _nodes_of(incident)
@@ -65,7 +65,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     description, details = describe_cause(job, incident, nodes)
     # `growth` is a leak that has led to the failure. The failing line is then arbitrary, so the view leaves it out.
     growth = failure.growth if failure is not None else None
-    where = _first_known(failure.where if failure else None, stall.where if stall else None)
+    where = _first_known(failure.where if failure else None, hang_report.where if hang_report else None)
     # If zrun has ended the rank, its exit code and signal say nothing about the cause. Nor does its error code, unless
     # that says that a save was cut off.
     is_ended_by_zrun = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
@@ -98,8 +98,8 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "step_range": failure.step_range if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
-            "step": _first_known(failure.named_step if failure else None, stall.step if stall else None),
-            "batch": _first_known(failure.batch if failure else None, stall.batch if stall else None),
+            "step": _first_known(failure.named_step if failure else None, hang_report.step if hang_report else None),
+            "batch": _first_known(failure.batch if failure else None, hang_report.batch if hang_report else None),
             "collective": _collective(incident),
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
@@ -180,8 +180,9 @@ def hung_ranks(job: Job) -> frozenset[int]:
     incident = job.open_incident
     if incident is None or incident.suspected is None or incident.attempt != job.attempt:
         return frozenset()
-    is_hung = not incident.suspected.busy if incident.suspicion else incident.fault is FaultClass.HANG
-    return frozenset(incident.suspected.ranks if is_hung else ())
+    if incident.suspicion:
+        return frozenset(() if incident.suspected.busy else incident.suspected.ranks)
+    return frozenset(incident.suspected.ranks if incident.fault is FaultClass.HANG else ())
 
 
 def is_unresolved(job: Job, incident: Incident) -> bool:
@@ -203,27 +204,29 @@ def _path_views(incident: Incident) -> list[dict[str, Any]]:
     return [structs.asdict(path) | {"ranks": list(path.ranks), "ranks_total": len(path.ranks)} for path in paths]
 
 
-def _stall_of_culprit(incident: Incident) -> Suspected | None:
+def _relevant_hang_report(incident: Incident) -> Suspected | None:
     """Return the hang report, unless the verdict blames a rank that the report does not suspect."""
     verdict = incident.verdict
-    stall = incident.suspected
-    blames_other_rank = verdict is not None and stall is not None and verdict.rank not in {None, *stall.ranks}
-    return None if blames_other_rank else stall
+    hang_report = incident.suspected
+    blames_other_rank = (
+        verdict is not None and hang_report is not None and verdict.rank not in {None, *hang_report.ranks}
+    )
+    return None if blames_other_rank else hang_report
 
 
 def _collective(incident: Incident) -> str | None:
-    """Return the collective to show with the root cause, such as `all_reduce #17`.
-
-    The hang detector's number is preferred, because it counts within the process group, while a rank counts those of
-    all its groups. None is shown if a suspect has gone on to fail outside any collective: only the others were in one.
-    """
+    """Return the collective to show with the root cause, such as `all_reduce #17`."""
     verdict = incident.verdict
     failure = verdict.failure if verdict is not None else None
-    stall = _stall_of_culprit(incident)
-    is_stall = verdict is None or verdict.fault is FaultClass.HANG
-    if not is_stall and failure is not None and failure.kind is not FailureKind.EARLY and failure.collective is None:
+    hang_report = _relevant_hang_report(incident)
+
+    # If the rank has crashed outside any collective, the one in which the others waited is not the cause. It is still
+    # shown for an EARLY exit, with code 0, which is a fault only because the others went on without the rank.
+    is_hang = verdict is None or verdict.fault is FaultClass.HANG
+    if not is_hang and failure is not None and failure.kind is not FailureKind.EARLY and failure.collective is None:
         return None
-    return _first_known(stall.collective if stall else None, failure.collective if failure else None)
+    # Prefer the hang report's number, which counts within the process group. A rank counts across all its groups.
+    return _first_known(hang_report.collective if hang_report else None, failure.collective if failure else None)
 
 
 def _is_lost_node_unknown(job: Job, incident: Incident) -> bool:

@@ -30,7 +30,7 @@ _OBSTACLES: Final = {
     Obstacle.NEVER: "because checkpoint.resume is never",
 }
 """These complete the sentence "The job would start over from step 1"."""
-_TRAINING_STATES: Final = {JobState.RUNNING, JobState.STOPPING}
+_IN_ATTEMPT: Final = {JobState.STARTING, JobState.RUNNING, JobState.STOPPING}
 
 
 def resume_point_view(
@@ -46,18 +46,22 @@ def resume_point_view(
         mirrored_step: The newest step of which every node holds its neighbour's snapshot, or 0.
 
     """
+    if job.state is JobState.SUCCEEDED:
+        return None
+
     current = job.current
     is_live = snapshot_step is not None and not job.over
     has_begun = current is not None and (current.has_trained or bool(current.first_step))
-    is_between_attempts = job.state not in _TRAINING_STATES and job.state is not JobState.STARTING
-    if job.state is JobState.SUCCEEDED or (is_live and (is_between_attempts or not has_begun)):
-        return None
+    is_training = job.state in _IN_ATTEMPT and has_begun
+    if is_live and not is_training:
+        return None  # between attempts and during the set-up, nobody reports the snapshots that may exist
+
     point = find_resume_point(job, snapshot_step if is_live else None)
     if point is None:
         return None
 
     if not is_live and point.obstacle is Obstacle.NOT_SAVED_YET:
-        # The advice is about ordering a save. But a stored status is read when no coordinator could take that order.
+        # The advice is to run `zrun save`. But a stored status is read when no coordinator could take that order.
         point = replace(point, advice="")
 
     # In their `protection`, the ranks report what a resume would not restore, and how long it would read data again.
@@ -81,8 +85,9 @@ def resume_point_view(
 
     after_node_loss = None
     if is_live and current is not None and _has_several_hosts(job):
-        # Only a step that is both held and mirrored survives. None means that no snapshot does.
-        after_node_loss = _fallback_view(job, min(mirrored_step, snapshot_step or 0) or None)
+        # A snapshot survives only up to the step that is both held and mirrored. With 0, none does.
+        surviving_step = min(mirrored_step, snapshot_step or 0)
+        after_node_loss = _fallback_view(job, surviving_step or None)
 
     is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
     return {

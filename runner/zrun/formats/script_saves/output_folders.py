@@ -49,7 +49,7 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
     """
     place = place_of(folder, ledger)
     record = {"path": str(folder), "place": str(place), "node": ledger.node_dir.name}
-    with _turn(ledger):
+    with _exclusive(ledger):
         entries = [entry for entry in ledger.read() if entry.get("place") == str(place)]
         if any(entry["event"] == _BACK or entry["node"] == record["node"] for entry in entries):
             # The files are back already, or this node has had its turn. The folder now belongs to the new attempt.
@@ -73,10 +73,10 @@ def left_aside(ledger: Ledger) -> dict[Path, Path]:
     return {Path(entry["place"]): Path(entry["path"]) for entry in entries if reads.exists(Path(entry["place"]))}
 
 
-def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path], bool] = lambda _: False) -> str:
+def put_back(place: Path, folder: Path, ledger: Ledger, keeps_new: Callable[[Path], bool] = lambda _: False) -> str:
     """Move all of `place` into `folder`. Return what to tell the user, or "" if another process was first.
 
-    If the set-up has written a file again, the old version from `place` replaces it, unless `yields(path)` is
+    If the set-up has written a file again, the old version from `place` replaces it, unless `keeps_new(path)` is
     true. The version that loses is not deleted, but moved to a *store*, a folder in which zrun keeps such files.
 
     Raises:
@@ -86,11 +86,11 @@ def put_back(place: Path, folder: Path, ledger: Ledger, yields: Callable[[Path],
     name = Path(f"displaced-{ledger.attempt}-{secrets.token_hex(3)}")
     # The preferred store is in the run directory. The other is beside `folder`, in case a rename cannot get that far.
     stores = kept_files.places(ledger.node_dir.parent / kept_files.STORE, name, folder.parent)
-    with _turn(ledger):
+    with _exclusive(ledger):
         if not reads.exists(place):
             return ""
         ledger.append(_BACK, place=str(place))
-        _merge(place, folder, [store / folder.name for store in stores], yields)
+        _merge(place, folder, [store / folder.name for store in stores], keeps_new)
 
     message = f"the files of {place.name} are back in {folder}"
     # For a store that was never created, `files_of` returns only the store's own path.
@@ -105,16 +105,16 @@ def put_back_all(ledger: Ledger) -> None:
         put_back(place, folder, ledger)
 
 
-def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[[Path], bool]) -> None:
+def _merge(place: Path, path: Path, displaced: Sequence[Path], keeps_new: Callable[[Path], bool]) -> None:
     """Move `place` to `path`, entry by entry if both are folders.
 
     If a file exists on both sides, the version that loses goes to one of the paths `displaced`, in the stores.
     """
     if kept_files.is_folder(place) and kept_files.is_folder(path):
         for part in list(place.iterdir()):
-            _merge(part, path / part.name, [store / part.name for store in displaced], yields)
+            _merge(part, path / part.name, [store / part.name for store in displaced], keeps_new)
         place.rmdir()
-    elif os.path.lexists(path) and not kept_files.is_folder(place) and yields(path):
+    elif os.path.lexists(path) and not kept_files.is_folder(place) and keeps_new(path):
         # The new file stays, and the old one goes to a store.
         kept_files.keep(place, displaced, kept_files.move)
     else:
@@ -123,7 +123,7 @@ def _merge(place: Path, path: Path, displaced: Sequence[Path], yields: Callable[
 
 
 @contextmanager
-def _turn(ledger: Ledger) -> Iterator[None]:
+def _exclusive(ledger: Ledger) -> Iterator[None]:
     """Exclude every other process, on all nodes. Raises OSError.
 
     A file lock may hold only within a node, as under Lustre's `localflock`. So the lock's holder also creates a file,

@@ -86,8 +86,10 @@ class ResumeEvidence:
         return True
 
     def _is_of_unread_save(self, file: SavedFile) -> bool:
-        """Files from the background have no SaveId, so among them a higher step stands for another save."""
-        return file.save not in self._saves_read or (file.save is None and file.step > self._background_step)
+        if file.save not in self._saves_read:
+            return True
+        # Among files without a SaveId, only a higher step shows that this is another save.
+        return file.save is None and file.step > self._background_step
 
     @property
     def newest_save_read(self) -> SaveId | None:
@@ -149,10 +151,14 @@ class ResumeEvidence:
         return self.is_told_to_load or any(map(self.references.read, newest_first))
 
     def find_ignored_checkpoint(self) -> Path | None:
-        """Return the newest checkpoint that the script could have read. A copy of the best model comes last."""
-        # A file that has left `earlier` was there until this attempt replaced or deleted it.
-        newest_first = [path for path in reversed(self.checkpoints) if path not in self._earlier or _is_usable(path)]
-        # The key is lowest for a path that is not named as the best, and `min` takes the first of those.
+        """Return the newest checkpoint that the script could have read."""
+        newest_first = []
+        for path in reversed(self.checkpoints):
+            # A file that this attempt has replaced or deleted was still there when the script could have resumed.
+            is_replaced_or_deleted = path not in self._earlier
+            if is_replaced_or_deleted or _is_usable(path):
+                newest_first.append(path)
+        # `min` takes the first path whose file and folder are not named like `best`. Such a copy is the last resort.
         return min(newest_first, key=saves.named_best, default=None)
 
 
