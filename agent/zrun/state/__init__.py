@@ -34,7 +34,9 @@ def install(rank: "RankContext") -> None:
     resume = rank.settings.resume
     if not directory or resume == "never":
         return
-    job = env.get(env.JOB) if rank.settings.fresh or resume != "auto" else None  # ignore other jobs' checkpoints
+    # Any `resume` but "auto" is a location to start from. Then, as with --fresh, only this job's own checkpoints count
+    # in the directory.
+    job = env.get(env.JOB) if rank.settings.fresh or resume != "auto" else None
     step = newest_step(parse_location(directory), job)
     if step is None and resume != "auto":
         step = newest_step(parse_location(resume))

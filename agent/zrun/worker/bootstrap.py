@@ -1,7 +1,7 @@
 """Starts a rank and runs the user's script in it.
 
-The order matters: the heartbeat, the rank's events and its output come first, then the layers that are on and their
-hooks, then the script. Seeds and instrumentation follow its imports, and the process exits like any Python process.
+The order matters. The rank first connects its heartbeat, its events and its output to the agent, so that any later
+error can be reported. It then installs zrun's layers, runs the script, and exits as Python would after that script.
 Without an agent's environment variables, the script runs unmonitored.
 """
 
@@ -64,8 +64,11 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     # zrun's own imports must not find a module of the same name in the user's directory.
     with own_modules.without_script_dir():
         rank = _start_rank(arguments)
-        rank.passes_status = is_added  # an exit status that the script chooses is then no failure
-        host = Host(rank)  # takes over if the script starts a launcher, such as torchrun
+        # An exit status that an added rank chooses on purpose is no failure. As without zrun, only rank 0's counts.
+        rank.passes_status = is_added
+        # The script may itself start a launcher, such as torchrun. The Host watches for that, and takes it over.
+        host = Host(rank)
+
     # The layers have registered functions here, to be called before, around and after the script.
     hooks = script_hooks_of(rank)
     try:
@@ -91,25 +94,26 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         if refusal := hooks.refusal(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
+        # `handle_uncaught` reports and prints the error, and returns the SystemExit or KeyboardInterrupt to exit with.
         # The script may have a timer whose SIGALRM handler raises, to limit its run time. If that interrupts the
         # report, turn the timer off and try again.
         try:
-            ending = script_end.handle_uncaught(rank, host, error)
+            exit_exception = script_end.handle_uncaught(rank, host, error)
         except Exception:
             try:  # must be inline: the timer may fire again, and a function call would run its handler first
                 signal.setitimer(signal.ITIMER_REAL, 0)
             except Exception:  # noqa: S110 - the timer is now off
                 pass
-            ending = script_end.handle_uncaught(rank, host, error)
+            exit_exception = script_end.handle_uncaught(rank, host, error)
     else:
-        ending = None
+        exit_exception = None
         script_end.report_finished(rank)
 
     atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
-    if is_added and isinstance(ending, SystemExit) and ending.code and rank.has_flag(Flag.FINISHED):
-        _report_unused_status(rank, ending)
-    elif ending is not None:
-        raise ending
+    if is_added and isinstance(exit_exception, SystemExit) and exit_exception.code and rank.has_flag(Flag.FINISHED):
+        _report_unused_status(rank, exit_exception)
+    elif exit_exception is not None:
+        raise exit_exception
 
 
 def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
@@ -122,12 +126,12 @@ def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
 
 def _start_rank(arguments: list[str]) -> RankContext:
     """Connect this process to its agent, and install the layers and their hooks."""
-    rank, folder = arm()  # maps the heartbeat and opens the event file
+    rank, folder = arm()  # maps the heartbeat block, and opens the event file in the attempt's `folder`, if any
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
 
     if folder is not None:
         output.reopen(folder, rank.rank)
-        # stdout and stderr get markers, which attribute the output to steps.
+        # The shim copies stdout and stderr to *spool* files. Markers in both streams attribute the output to steps.
         rank.spools = {
             descriptor: MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
             for descriptor in (1, 2)
@@ -144,7 +148,8 @@ def _start_rank(arguments: list[str]) -> RankContext:
     for layer in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
         importlib.import_module(f"zrun.{layer}").install(rank)
     if has_agent:
-        hook_installer.install(rank)  # for all layers at once, because the table's order nests their wrappers
+        # Install all layers' hooks together, so that wrappers of one function nest in the order of the hook table.
+        hook_installer.install(rank)
     return rank
 
 
@@ -157,11 +162,12 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     folder = env.get(env.ATTEMPT_DIR)
     has_agent = rank.heartbeat is not None and bool(folder)
     if not has_agent:
-        env.change(reveal_variables(env.without_own(env.snapshot())))  # otherwise the agent has done this
+        # Environment variables may have such placeholders too, which an agent would have filled in.
+        env.change(reveal_variables(env.without_own(env.snapshot())))
         return arguments
 
-    launcher_variables.apply(rank)
-    descriptors.prepare(rank)
+    launcher_variables.apply(rank)  # such as TORCHELASTIC_RESTART_COUNT
+    descriptors.prepare(rank)  # rewinds the open files that the user's command has inherited
     # These signals were ignored where the user typed the command, as under nohup.
     for number in env.get(env.IGNORED_SIGNALS).split():
         signal.signal(int(number), signal.SIG_IGN)
@@ -169,9 +175,11 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
 
     host.prepare(arguments)
     hooks = script_hooks_of(rank)
+    # The script may leave the training to child processes. Watch for that, so that its wait is not taken for a hang.
     children = ScriptChildren(rank, hooks.workers_have_stepped)
     rank.pollers.append(host.unless_launching(children.poll))
     rank.pollers.append(children.poll_wait)
+    # After a restart, the extra arguments are the job's `restart.args`.
     return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
 
 

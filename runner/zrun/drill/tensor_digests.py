@@ -91,6 +91,7 @@ class _Tensor(NamedTuple):
 def _digest_tensor(archive: zipfile.ZipFile, member: str, tensor: _Tensor) -> str:
     """Digest the storage from the tensor's first element to its last."""
     item_bytes = archive.getinfo(member).file_size // max(1, tensor.storage.elements)
+    # With the shape (2, 3) and the strides (3, 1), the last element lies 1 * 3 + 2 * 1 = 5 after the first.
     last_index = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.strides, strict=True))
     with archive.open(member) as file:
         # A tensor with an axis of size 0 has no bytes.

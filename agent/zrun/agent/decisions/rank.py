@@ -79,7 +79,7 @@ class WorkerRecord:
     collectives_at_error: int | None = None
     """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
     synchronized: RankEvent | None = None
-    """The announcement of the latest step in which the rank waited for its device."""
+    """The event that names the latest step in which the rank waited for its GPU, and that step's data."""
     caught: RankEvent | None = None
     """The report of an exception that was later handled."""
     thread: RankEvent | None = None
@@ -108,6 +108,7 @@ class WorkerRecord:
     oom: bool = False
     """Whether the kernel's OOM killer killed the rank."""
     after: PostMortem = NOTHING_FOUND
+    """What the agent has found out just after the exit."""
     notice: str = ""
     """The scheduler's eviction notice, if any."""
     signalled_unix: float | None = None
@@ -168,13 +169,18 @@ class WorkerRecord:
 
     def record_group(self, note: RankEvent) -> None:
         """Remember a new process group's timeout, if it is the script's own choice and the shortest so far."""
-        # `timeout_s` is the timeout in force, and `limit_s` the one that would apply under plain torchrun.
+        # `timeout_s` is the timeout in force, and `limit_s` the one that would apply under plain torchrun. If they are
+        # equal, zrun has not changed it.
         seconds = float(note.get("timeout_s") or 0.0)
         if seconds and seconds == note.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
             self.own_timeout = (seconds, list(note.get("libraries") or []))
 
     def record_restore(self, note: RankEvent) -> None:
-        """Record when a loop was ready for its first step. A script's own resume may be reported only at that step."""
+        """Record when the loop was ready for its first step, from an event that says at which step it begins.
+
+        The event has `seconds` if zrun has restored the state, and `total_steps` if a framework has begun to train. One
+        with neither is of a script's own resume. That may be noticed only in the first step, so its time is not used.
+        """
         if "seconds" in note and self.restore_s is None:
             self.restored_unix = note.get("at")
             self.restore_s = note["seconds"]
@@ -212,9 +218,9 @@ class WorkerRecord:
 
     def fresh_candidate(self) -> RankEvent | None:
         """Return the exception in flight, unless the rank has since made progress, even inside its except clause."""
-        done = self.heartbeat.coll_done if self.heartbeat is not None else 0
+        collectives_done = self.heartbeat.coll_done if self.heartbeat is not None else 0
         if self.catching and self.collectives_at_error is not None:
-            collectives_since_error = done - self.collectives_at_error
+            collectives_since_error = collectives_done - self.collectives_at_error
             if collectives_since_error > _MAX_CLEANUP_COLLECTIVES:
                 return None
         return self.if_current_step(self.candidate)
@@ -228,8 +234,9 @@ class WorkerRecord:
         """Return the event unless the rank has since begun a later step."""
         if event is None:
             return None
-        reached = int(event.get("reached") or event.get("step") or 0)
-        if self.heartbeat is not None and self.heartbeat.step > reached:
+        # In an error report, "reached" is the step that the heartbeat showed when the exception was first seen.
+        event_step = int(event.get("reached") or event.get("step") or 0)
+        if self.heartbeat is not None and self.heartbeat.step > event_step:
             return None
         return event
 
@@ -284,6 +291,7 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
     if Flag.HANDED_OVER in worker.flags:
         return None  # the state is saved, and a handler may end its rank in any way, also before the peers expect it
 
+    # An exception in flight might yet be caught. It counts only once the job is failing or the process has died.
     in_flight = None
     if (job_failing or not worker.alive) and not _killed_in_handler(worker):
         in_flight = worker.fresh_candidate()
@@ -310,19 +318,24 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
 
 def _killed_in_handler(worker: WorkerRecord) -> bool:
     """Whether an external signal, unrelated to the exception being handled, killed the rank."""
+    # SIGABRT is not external: a process sends it to itself, as when native code fails during the cleanup.
     return worker.catching and not ended_by_us(worker) and worker.signal not in {None, "SIGABRT"}
 
 
 def _thread_error(worker: WorkerRecord) -> RankEvent | None:
     """Return a background thread's exception if the process then failed by itself, not by an external signal."""
-    gave_up = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
-    event = worker.if_current_step(worker.thread) if gave_up else None
+    failed_by_itself = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
+    event = worker.if_current_step(worker.thread) if failed_by_itself else None
     # The thread's report says nothing about the exit code of the process.
     return None if event is None else {**event, "exit_code": None}
 
 
 def _describe_context(worker: WorkerRecord, report: RankEvent) -> str | None:
-    """Describe an exception that may explain a stall: one being handled, already caught, or raised in a thread."""
+    """Describe an exception that may explain a stall, as in "had caught ValueError: bad row (train.py:40)".
+
+    If the failure has an error `report`, only that exception is considered. Otherwise it may be one that has ended a
+    thread, that was being handled, or that was caught in this step.
+    """
     if report:
         if worker.catching and report is worker.candidate:
             return _describe_exception("was still handling", report)
@@ -378,7 +391,10 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
 
 
 def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) -> Measurements:
-    """With `uses_stack`, the failure's location is that of the latest stack, and not of an exception."""
+    """Return the report's details for the diagnosis, and add those that the agent knows.
+
+    `uses_stack` means that the failure's line comes from the rank's latest stack, whose details then apply too.
+    """
     measurements = report.get("measurements", Measurements()).copy()
     if uses_stack and worker.call:
         measurements["inside"] = worker.call
@@ -443,6 +459,7 @@ def _build_failure(
         failed_ranks=list(report.get("failed_ranks") or []),
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
+        # Within a step, this would always be the step before, and so is left out.
         completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         after_step=report.get("after_step"),
         in_first_step=bool(report.get("in_first_step")),

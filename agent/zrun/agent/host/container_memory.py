@@ -22,6 +22,7 @@ class ContainerMemory:
 
     def __init__(self, read: Callable[[], Memory | None] = read_group_memory) -> None:
         self._read = read
+        # `read` returns None if the kernel would kill only single processes.
         self._is_killed_as_group = read() is not None
         self._short_at = -math.inf
 

@@ -28,6 +28,7 @@ class GpuSample(msgspec.Struct, frozen=True):
     gpus: tuple[GpuReading, ...] = ()
     problem: str = ""
     throttled: dict[str, str] = {}
+    """Why the driver has lowered a GPU's clock, by the GPU's index."""
 
     @property
     def problems(self) -> list[str]:

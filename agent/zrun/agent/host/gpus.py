@@ -19,6 +19,7 @@ _DEVICE_FILES: Final = (
 )
 _TORCH_S: Final = 300.0
 """The first import of torch from a network file system can take minutes."""
+# This program first drops "" from sys.path, so that no file in the working directory can shadow a module.
 _COUNT: Final = """
 import sys
 sys.path[:] = filter(None, sys.path)

@@ -20,6 +20,7 @@ _REQUEST: Final = struct.Struct("=BBBxI48x")
 _SOCKET: Final = struct.Struct("=4xHH60xI")
 """inet_diag_msg: local and remote port in network byte order, inode."""
 _ATTRIBUTE: Final = struct.Struct("=HH")
+"""rtattr: length, type."""
 _COUNTERS: Final = struct.Struct("=120xQQ")
 """tcp_info: bytes acknowledged and received."""
 
@@ -40,6 +41,7 @@ def tcp_bytes(ignored_port: int = 0) -> dict[int, int]:
 
 def _dump(family: int) -> Iterator[bytes]:
     """Yield the kernel's message about each established connection."""
+    # The extensions are a bit mask, in which bit N - 1 asks for the attribute of type N.
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ESTABLISHED)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(0.1)
@@ -66,4 +68,5 @@ def _transferred(message: bytes) -> int:
 
 
 def _aligned(length: int) -> int:
+    """Round up to netlink's alignment of 4 bytes. The result is never 0, so that a loop over messages advances."""
     return max(4, (length + 3) & ~3)

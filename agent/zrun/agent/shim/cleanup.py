@@ -92,20 +92,25 @@ class Leftovers:
 
         This is cheap if nothing is unclaimed. With `closely`, every unclaimed path is checked, even if it is not due.
         """
-        unclaimed = {
+        # Index the unclaimed paths as /proc shows them: a segment by its file id, a folder by its socket's inode.
+        segments = {
             key.file_id: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
         }
-        bound = kernel_tables.unix_sockets(SOCKET_DIRS, self._temps)
-        sockets = {inode: key for inode, folder in bound.items() if (key := self._unclaimed(folder, closely=closely))}
-        if not unclaimed and not sockets:
+        folders_by_socket = kernel_tables.unix_sockets(SOCKET_DIRS, self._temps)
+        sockets = {
+            inode: key
+            for inode, folder in folders_by_socket.items()
+            if (key := self._unclaimed(folder, closely=closely))
+        }
+        if not segments and not sockets:
             return
 
         for proc in procs:
             self._keep_alive()
-            if unclaimed:
+            if segments:
                 for file_id in kernel_tables.shared_writable(proc.pid):
-                    if file_id in unclaimed:
-                        self._claimed[unclaimed[file_id]] = SEGMENT
+                    if file_id in segments:
+                        self._claimed[segments[file_id]] = SEGMENT
             if sockets:
                 for inode in procfs.sockets_of(proc.pid):
                     if inode in sockets:

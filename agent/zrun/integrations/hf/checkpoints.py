@@ -36,7 +36,7 @@ _SCHEDULER_FILES: Final = ("scheduler.pt", "global_step*")
 
 
 def list_checkpoints(output: Path) -> list[Candidate]:
-    """List the checkpoints, newest first. Raises UnreadableError."""
+    """List the checkpoints, newest first. Raises UnreadableError if the storage fails, and again on a retry."""
     return reads.insist(output, lambda: list_steps(output, _NAME))
 
 

@@ -22,6 +22,7 @@ from zrun.watch.objects.shards import is_sharded
 
 def watch_models(trainer: Any) -> Callable[[], list[str]]:
     """Return a function that names those of the values that have changed since this call."""
+    # This searches the trainer's attributes, apart from the `known` model, which Trainer's checkpoints do have.
     attributes = Attributes(
         lambda: {"trainer": trainer}, known=[trainer.model], load_hooks=(*LOAD_METHODS, "_load_rng_state")
     )

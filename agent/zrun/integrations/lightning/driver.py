@@ -36,6 +36,7 @@ from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.steps.framework import framework_steps_of
 
 _installed: list[Patches] = []
+"""One entry for each Lightning package that has the hooks. Its `module` has that package's Trainer."""
 _running: list["ManagedLoop"] = []
 """The loops of the calls of `fit` in progress.
 
@@ -78,7 +79,7 @@ def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: An
         if loop.is_needed and loop.data.owns(fetcher):
             return method(loop.data, partial(original, fetcher))
         if method is DataPosition.begin_epoch and loop.data.owns(fetcher):
-            # zrun has stepped aside. An earlier seek in a stream must not affect the epoch that begins now.
+            # zrun no longer saves this loop. Its earlier seek in a stream must not affect the epoch that begins now.
             loop.data.end_pass()
     return original(fetcher)
 
@@ -113,6 +114,7 @@ def _saves_shards(strategy: Any) -> bool:
 
 
 def _find_obstacle(trainer: Any) -> str | None:
+    """Return why zrun cannot save this trainer's state, or None if it can."""
     step = trainer.lightning_module.training_step
     code = getattr(getattr(step, "__wrapped__", step), "__code__", None)
     if code is not None and "dataloader_iter" in code.co_varnames[: code.co_argcount]:
@@ -152,10 +154,13 @@ class ManagedLoop:
         self._resize = FitResize(trainer, self.data)
         """Moves the counters and the last step if the global batch has changed since the save."""
         self._files = files
+        """Keeps track of the checkpoints that Lightning itself writes."""
+        # Note the position in samples beside each of those, for a resume with another global batch.
         files.locate = self._resize.record
         self._hook_state: HookState
         """Saves the attributes of the module and the callbacks. It is set once the saving has started."""
         self._loaded_attributes = LoadedAttributes()
+        """The attributes that the script's own hooks have restored from Lightning's checkpoint."""
 
         self._pending_resume: Saved | None = None
         """The position in zrun's state from which this call resumes, until the loop is back there."""
@@ -201,6 +206,8 @@ class ManagedLoop:
         """Lightning is about to load the optimizers, the schedulers and the counters of its checkpoint, if any."""
         path = self.trainer.ckpt_path
         if self._pending_resume is None and path is not None:
+            # The global batch may have changed since that checkpoint. To adapt to it, the resize needs the position
+            # in samples at the save, and the schedulers as they are before the load.
             self._resize.expect_checkpoint(find_samples(self._files, str(path), self.trainer.world_size))
             self._resize.note_schedulers()
         return original()
@@ -248,12 +255,17 @@ class ManagedLoop:
         progress.report_training(self.trainer)
 
     def _start_managed_training(self) -> None:
-        """Load any saved state into the parts of `_collect`. The loop's own parts only keep it, to apply it later."""
+        """Start saving the parts of `_collect`, and load any saved state into them.
+
+        The model and the optimizers change at once. The `extras` only keep what they are given, until `_restore_loop`
+        and `_return_to_safe_point` apply it.
+        """
         # The adapter has Lightning write a checkpoint on request.
         make_adapter = None if self._has_callback else partial(LightningSaves, self.trainer)
         self.managed.start(self._collect, self.trainer.global_step, make_adapter)
 
     def _collect(self) -> TrainingParts:
+        """Return everything that belongs to zrun's state of this training."""
         trainer = self.trainer
         model = trainer.strategy.model
         optimizers = list(trainer.optimizers)
@@ -278,6 +290,8 @@ class ManagedLoop:
         """Put the loop before the saved epoch. If the saved training is `finished`, complete the restore at once."""
         self._state.restore_counters()
         self._state.restore_metrics()
+        # Hooks that are still to run may change the attributes again, so they are restored several times. `final`
+        # marks the last time, which is now if no epoch follows.
         self._hook_state.restore(final=finished, finished=finished)
         if finished:
             self._pending_resume = None
@@ -307,17 +321,21 @@ class ManagedLoop:
             return original()
         with managed.guard:
             if managed.active:
+                # Only the first call acts. It has the attributes saved that the first epoch's hooks have set.
                 self._hook_state.attribute_state.epoch_began()
 
         if self._pending_resume is not None:
             self._return_to_safe_point()
         elif self._resize.from_checkpoint and managed.active and not self._resize.resizer.is_resized:
+            # This is the first batch after Lightning's own checkpoint, which would read a stream from its beginning.
             self.data.seek_from_checkpoint(seeded=self._has_callback)
         self._resize.before_read(has_callback=self._has_callback)
+        # Here zrun takes a snapshot or a checkpoint, if one is due.
         managed.safe_point(self.trainer.global_step, self._locate)
 
         result = original()
         with managed.guard:
+            # After a resume, add the epoch's restored sums to the values that `self.log` has just recorded.
             self._state.merge_logged()
             if managed.active:
                 self._hook_state.attribute_state.step_ended()
@@ -336,7 +354,7 @@ class ManagedLoop:
         self.managed.verify()
         self.data.replay(seeded=self._has_callback)
         with self.managed.restoring():
-            self._hook_state.restore(final=True)  # the collator has run again
+            self._hook_state.restore(final=True)  # the replay has run the collator, which may have changed its state
         self.managed.restore_generators()
 
     def _locate(self) -> tuple[dict[str, Any], bool]:

@@ -1,6 +1,9 @@
-"""Keeps a rank's child from destroying a checkpoint of an earlier attempt, unless this attempt has resumed.
+"""Backs up an earlier attempt's checkpoint before a child process of the rank overwrites or deletes it.
 
-The *ledger*, the job's log of saved files, says which files those are.
+A script may save from a child process. If it starts over after a restart, its first save could replace a checkpoint
+with hours of work. Once this attempt has loaded a checkpoint, replacing the old files is normal, and needs no backup.
+
+The *ledger*, the job's log of saves and loads, says which attempt has written each file.
 """
 
 from functools import cached_property
@@ -13,9 +16,11 @@ from zrun.restart.child_saves.description import Description
 
 
 class ChildPreserver:
+    """Runs in the child. `training` describes the rank's training, such as the number of its attempt."""
+
     def __init__(self, training: Description, ledger: Ledger) -> None:
         self.is_busy = False
-        """It is preserving a file, so the present file operations are not the script's."""
+        """A backup is under way, so the present file operations are not the script's."""
         self._training = training
         self._ledger = ledger
 
@@ -24,12 +29,13 @@ class ChildPreserver:
         """The files of earlier attempts, unless this one has resumed."""
         attempt = self._training.attempt
         entries = self._ledger.read() if attempt > 1 else []
+        # Both events record a load: "resumed" before the first step, and "warmed-up" after some warm-up steps.
         if any(entry["attempt"] == attempt and entry["event"] in {"resumed", "warmed-up"} for entry in entries):
             return {}
         return {path: file for path, file in history.replay(entries).items() if file.attempt < attempt}
 
     def preserve(self, path: Path, *, in_place: bool) -> None:
-        """Keep an earlier attempt's file that is about to be destroyed. `in_place` means by writing into it."""
+        """Back up `path`, once, if it is such a file. `in_place` means that the child is about to write into it."""
         self.is_busy = True
         try:
             file = self._unloaded_files.pop(path, None)

@@ -1,12 +1,11 @@
 """Finds the resume option of the script's own argparse parser, and fills it in after a restart if it is clear how.
 
-The script's arguments are parsed as always. The option's own action is then called with one of a few candidate values,
-so converters and custom actions apply. Of what the user has given it, only the path of a starting point is replaced.
-In any doubt the script runs as it was started, and the `checkpoint-not-resumed` risk suggests `restart.args`.
+Say that the script has a `--resume` option, and that attempt 1 has saved `out/last.pt`. In attempt 2, the arguments are
+parsed as always. zrun then calls the option's own action as if the user had typed `--resume out/last.pt`, so converters
+and custom actions apply. In any doubt, the script runs as it was started.
 
-The `Handover` knows the newest checkpoint and the values that earlier attempts have tried, and so chooses this
-attempt's value. A *starting point* is a path that the user has given the option, such as that of another job's
-checkpoint.
+The option might take a file, a folder or a keyword, so there are several *candidate values*. The `Handover` knows the
+newest checkpoint and the values that earlier attempts have tried, and chooses this attempt's value.
 """
 
 import argparse
@@ -37,6 +36,7 @@ _ANY_CHECKPOINT: Final = Checkpoint(attempt=1, step=1, path="path", folder="fold
 
 
 def install(patches: Patches, rank: RankContext) -> None:
+    # The tracker follows the script's saves. With `restart.args`, the user has already said how the script resumes.
     if (tracker := hooks.current()) is not None and not rank.settings.restart_args:
         patches.around("ArgumentParser._parse_known_args", _Filler(rank, tracker.handover).parse)
 
@@ -66,7 +66,7 @@ class _Filler:
             self._depth -= 1
 
         if (tracker := hooks.current()) is not None and not self._guard.disabled:
-            with self._guard, tracker.paused():
+            with self._guard, tracker.paused():  # zrun's own file operations must not count as the script's
                 namespace = parse_result[0]
                 self._left_over = list(parse_result[1])
                 action = self._find(parser, namespace, command_line)
@@ -81,7 +81,11 @@ class _Filler:
         return is_subcommand or words in (sys.argv[1:], self._left_over) or _is_part(words, sys.argv[1:])
 
     def _find(self, parser: Any, namespace: Any, command_line: list[str]) -> argparse.Action | None:
-        """Return the option that zrun may fill in, and tell the handover what the parser has."""
+        """Return the option that zrun may fill in, if the parser has one.
+
+        Also describe the option to the handover, which tells the user how a restart would resume, or suggests
+        `restart.args` if it does not.
+        """
         handover = self._handover
         action = find_option(parser, namespace, command_line)
         if action is not None:
@@ -89,6 +93,7 @@ class _Filler:
             if values_for(action, _ANY_CHECKPOINT):
                 handover.option = Option(spelling_of(action), is_set=False)
         elif handover.passed is None:
+            # zrun has passed no checkpoint, so an option that is set was set by the user or by a default.
             for option in resume_options(parser):
                 if not is_unset(option, namespace):
                     handover.option = Option(spelling_of(option), is_set=True)

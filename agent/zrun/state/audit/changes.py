@@ -1,8 +1,7 @@
 """Compares the Session's objects with how they started, and names what changed but would not be restored.
 
 A `Scan` has an entry for each attribute that no checkpoint is known to restore, by a path such as `model.head.scale`.
-The entry's *fingerprint* changes with the value. A *component* is one object that the Session was given, and a
-*capture* is the listing of their state for a save. A *scratch* attribute is always overwritten before it is read.
+The entry's *fingerprint* changes with the value. A *component* is one object that the Session was given.
 """
 
 from collections.abc import Iterator, Mapping
@@ -43,6 +42,7 @@ class Changes:
         self._structure = _structure(scan)
         self._buffers = _buffers(scan)
         self._lazy = {path for path, form in self._structure.items() if form is None}
+        """The paths of the lazy modules and parameters, which are expected to change in the first forward pass."""
         self._reported: set[_Attribute] = set()
         self._has_reported_structure = False
         self._has_reported_overflow = False
@@ -50,7 +50,8 @@ class Changes:
     def check(self, values: Mapping[str, Any] | None = None) -> list[FoundRisk]:
         """Return the risks that have not been reported yet.
 
-        `values` are those of a capture made just now. Without them, some attributes cannot be judged.
+        If the state has just been collected for a save, `values` has its saved values by key. Without them, some
+        attributes cannot be judged.
         """
         scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.cost
@@ -84,11 +85,11 @@ class Changes:
         groups: dict[_Attribute, list[str]] = {}
         for path, entry in self._changed(scan):
             component, _, saved_as = entry.scope
-            # An object that loads its state by reflection restores this attribute if its state has the key `saved_as`.
-            # Only a capture shows the keys.
+            # `saved_as` is set if the object loads whatever its state has, as with `self.__dict__.update(state)`. The
+            # attribute is then restored if the saved state has that key. Without `values`, assume that it has.
             if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
                 continue
-            # A change inside something that is reported already is not named again.
+            # Do not name `model.stats[0]` if one of its outer paths, `model` or `model.stats`, is explained already.
             outer_paths = (path[:end] for end, character in enumerate(path) if character in ".[")
             if explained.isdisjoint(outer_paths):
                 explained.add(path)
@@ -103,8 +104,10 @@ class Changes:
             before = self._initial[path].fingerprint if path in self._initial else None
             if before == entry.fingerprint or self._exemptions.covers(path, entry.owner):
                 continue
+            # An int is its own fingerprint. A dataset's epoch number needs no saving, because set_epoch() runs again.
             if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
-                continue  # set_epoch() runs again after a resume
+                continue
+            # A scratch attribute is always overwritten before it is read.
             if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):
                 continue
             # Library layers set and clear derived attributes on their own.
@@ -130,14 +133,14 @@ class Changes:
 
 
 def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
-    """The class of each module and the shape of each parameter; None while they are lazy."""
+    """Return, by path, (class,) for each module and (shape, dtype) for each parameter. A lazy one gets None."""
     structure: dict[str, tuple[Any, ...] | None] = {}
     for component, model in scan.models.items():
         label = label_of(component)
         for name, module in model.modules.items():
             structure[f"{label}.{name}".rstrip(".")] = None if isinstance(module, LazyModuleMixin) else (type(module),)
         for name, parameter in model.parameters.items():
-            if model.can_cast(parameter):  # a restore repeats a cast
+            if model.can_cast(parameter):  # a restore would cast it to the saved dtype, so only its shape matters
                 structure[f"{label}.{name}"] = (tuple(parameter.shape),)
             else:
                 structure[f"{label}.{name}"] = None if is_lazy(parameter) else model.describe(parameter)
@@ -145,12 +148,15 @@ def _structure(scan: Scan) -> dict[str, tuple[Any, ...] | None]:
 
 
 def _buffers(scan: Scan) -> set[str]:
-    """Return the paths of the buffers. A restore can add and resize buffers, but not remove them."""
+    """Return the paths of the buffers."""
     return {f"{label_of(component)}.{name}" for component, model in scan.models.items() for name in model.buffers}
 
 
 def _saved_keys(values: Mapping[str, Any], component: str) -> set[str]:
-    """The keys, at any depth, of what the component's own state_dict() or get_extra_state() returned."""
+    """Return the keys, at any depth, of what the component's own state_dict() or get_extra_state() returned.
+
+    Every string in that state counts. It is shortened to a bare attribute name, so "head._scale" becomes "scale".
+    """
     states = [
         value
         for key, value in values.items()

@@ -40,18 +40,11 @@ class PartitionedOptimizerState(OptimizerState):
     Under FSDP1, the optimizer updates the partitions of the model's own weights. Under ZeRO, it updates separate
     partitions, the *master weights*.
 
-    OptimizerState has `save` and `load`, which call these overrides:
+    The base class has `save` and `load`, which call the overrides below for each entry of `optimizer.state`. Its
+    `_name` looks up a parameter's name, such as `model/a`, in `_names`, which has the model's parameters by id.
 
-        names, initial_names   list each group's parameter names, as they are now and were before training
-        _save_entry            saves one entry of `optimizer.state`. Its key, `parameter`, may be a flat tensor
-        _resolve               turns saved names back into tensors, if a load has to rebuild the groups
-        _updated               lists the tensors whose state a load must restore
-        _load_entry            returns the entry for one of those, or None
-
-    The inherited `_name` looks up a parameter's name, such as `model/a`, in `_names`, which is keyed by id.
-
-    `groups` has what each group updates. `weights` has the partitions of the model's weights, by their tensor's id.
-    The other arguments go to the base class.
+    `groups` has what each parameter group updates. `weights` has the partitions of the model's weights, by their
+    tensor's id. The other arguments go to the base class.
     """
 
     def __init__(
@@ -77,18 +70,22 @@ class PartitionedOptimizerState(OptimizerState):
             self._initial_groups = self._masters
 
     def _updated(self) -> Groups:
+        """Return the tensors that each group updates, whose state a load must restore."""
         return self._masters or super()._updated()
 
     def names(self) -> list[list[str]]:
+        """Return the names of each group's original parameters."""
         return self._names_of(self._updated())
 
     def initial_names(self) -> list[list[str]]:
+        """Like `names`, for the groups as they were before training."""
         return self._names_of(self._initial_groups)
 
     def _names_of(self, groups: Groups) -> list[list[str]]:
         names = [
             [self._name(parameter) for tensor in group for parameter in self._originals(tensor)] for group in groups
         ]
+        # Master weights keep the order in which the script gave the parameters. So do groups without flat tensors.
         if self._masters or all(id(tensor) in self._names for group in groups for tensor in group):
             return names
         # The script passed flat parameters. Without the engine, it would have passed these in the model's order.
@@ -119,12 +116,14 @@ class PartitionedOptimizerState(OptimizerState):
         return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
 
     def _layout(self, partition: Partition) -> list[Any]:
+        """Describe what lies where in the partition, so that a load can tell whether it has the same one."""
         return [
             partition.tensor.numel(),
             *([self._key(segment), segment.start, segment.length, segment.offset] for segment in partition.segments),
         ]
 
     def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
+        """Add `state`, which is `optimizer.state[parameter]`, to a save: tensors to `shards`, the rest to `values`."""
         partition = self._partitions.get(id(parameter))
         if partition is None:
             super()._save_entry(parameter, state, shards, values)
@@ -143,6 +142,7 @@ class PartitionedOptimizerState(OptimizerState):
             shards += [Shard.whole(name, tensor.detach()) for name, tensor in tensors.items()]
             return
 
+        # Each parameter gets an entry of its own, with its range of each element-wise tensor, and with all scalars.
         for segment in partition.segments:
             key = self._key(segment)
             tensors = {}
@@ -151,12 +151,14 @@ class PartitionedOptimizerState(OptimizerState):
                 shards += shards_of(name, tensor, segment) if tensor.dim() else [Shard.whole(name, tensor.detach())]
 
     def _load_entry(self, loading: Loading, parameter: torch.Tensor, group: Mapping[str, Any]) -> Any:
+        """Return the restored `optimizer.state[parameter]`, or None if it has none. `parameter` may be flat."""
         partition = self._partitions.get(id(parameter))
         if partition is None:
             return super()._load_entry(loading, parameter, group)
 
-        source = loading.source
-        previous = loading.previous.get(parameter)
+        source = loading.source  # reads the checkpoint
+        previous = loading.previous.get(parameter)  # the entry before the load, whose tensors are filled in place
+        # Leave out the parameters that have no saved state, or that must begin without it.
         segments = [
             segment
             for segment in partition.segments
@@ -165,16 +167,19 @@ class PartitionedOptimizerState(OptimizerState):
         if not segments or not parameter.numel():
             return None
 
-        # The allocator chooses devices by how the parameter was saved, or its master weight if there is one.
+        # The allocator creates the state's tensors. To choose their device, it needs the name under which the updated
+        # tensor was saved: that of the master weight if there is one, and otherwise the parameter's.
         saved_name = self._name(segments[0].parameter)
         if source.has(f"master/{saved_name}"):
             saved_name = f"master/{saved_name}"
         allocator = StateAllocator(source, (saved_name, parameter), group)
+
         key = self._unsplit_state_key(partition)
         # State that was saved whole can be read back if the partition is laid out as before.
         if source.values.get(f"layout/{key}") == self._layout(partition):
             return self._read(loading, key, previous, allocator)
 
+        # Otherwise the state must have been split by parameter. This raises if it was not.
         for segment in segments:
             require_portable(source, self._key(segment))
         return self._assemble_entry(allocator, parameter, segments, previous)
@@ -184,17 +189,24 @@ class PartitionedOptimizerState(OptimizerState):
     ) -> Any:
         """Build a partition's entry from those of its parameters, in the tensors of its `previous` entry if any."""
         source = allocator.source
-        # All entries have the same structure, so one is decoded, as the template. A scalar parameter is the last
-        # choice, because its `exp_avg` and its `step` have the same shape.
+        # All parameters' entries have the same structure, such as {"step": ..., "exp_avg": ...}. So one of them is
+        # decoded as a template, and `read` supplies a tensor for each name in it. Avoid a scalar parameter for that,
+        # because its `exp_avg` and its `step` have the same shape.
         template = max(segments, key=lambda segment: len(segment.shape))
+
         live_tensors: dict[str, torch.Tensor] = {}
         encode(dict(previous or {}), self._key(template), live_tensors)  # only to fill `live_tensors`
+
+        # A *field* is a place in an entry. These two lead from the template's `optimizer/model/a/exp_avg` to the
+        # field of `exp_avg`, and from there to another segment's `optimizer/model/b/exp_avg`.
         names_by_field = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
         field_of = {name: field for field, name in names_by_field[template].items()}
 
         def read(name: str) -> torch.Tensor:
             """Given the name of the template's `exp_avg`, return the `exp_avg` of the whole partition."""
             target = live_tensors.get(name)
+            # Scalar state, such as `step`, is the same for all segments, and is read once. If the template is a
+            # scalar parameter, all its state has an empty shape, and only the name can tell.
             is_scalar_state = not source.shape(name) and (len(template.shape) or name.endswith(_SCALAR_STATE_SUFFIXES))
             if is_scalar_state:
                 target = allocator.allocate(name) if target is None else target
@@ -214,6 +226,7 @@ class PartitionedOptimizerState(OptimizerState):
     def _allocate_flat(
         self, allocator: StateAllocator, name: str, flat: torch.Tensor, template: Segment
     ) -> torch.Tensor:
+        """Return zeros in the shape of the partition, to be filled with the element-wise state `name`."""
         source = allocator.source
         dtype = source.dtype(name)
         if self._masters and dtype.is_floating_point and not source.has(f"master/{self._name(template.parameter)}"):

@@ -52,6 +52,7 @@ def find_candidates(
         return candidates
 
     candidates = look()
+    # A brief failure of the storage must not send the job back to an older checkpoint, so look a second time.
     newer_than_complete = takewhile(lambda candidate: candidate.state != "complete", candidates)
     if any(candidate.transient_errno for candidate in newer_than_complete):
         time.sleep(reads.PAUSE_S)
@@ -62,7 +63,8 @@ def find_candidates(
 def _resolve_locations(start_from: StoragePath, directory: StoragePath, job: str) -> list[StoragePath]:
     """Return the possible locations of the checkpoint that the job starts from.
 
-    If it was in the job's own directory, an attempt that ended before its first save has archived it.
+    A job moves other runs' checkpoints out of its `directory`, into an *archive* folder. If `start_from` is that
+    directory or a checkpoint in it, an earlier attempt may have moved it, so the archives are searched first.
     """
     if _same(start_from, directory):
         return [*list_archives(directory, job), start_from]
@@ -80,6 +82,7 @@ def _same(first: StoragePath, second: StoragePath) -> bool:
 def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[CheckpointFolder]:
     """The checkpoints in a folder, or the folder itself if it is one; with `only_job`, that job's only."""
     if get_storage(folder).exists(folder / MANIFEST):
+        # The folder is itself a checkpoint. `scan` judges the checkpoints inside a directory, so scan its parent.
         checkpoints = [
             checkpoint for checkpoint in scan(folder.parent, tensors=False) if checkpoint.path.name == folder.name
         ]
@@ -95,9 +98,9 @@ def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[C
             continue
 
         transient_errno = 0
-        if checkpoint.trouble:
+        if checkpoint.trouble:  # the OSError of a failed read
             transient_errno = read_errors.transient_errno(checkpoint.trouble)
-        elif checkpoint.missing:
+        elif checkpoint.missing:  # a file was not found, which may be a stale answer of a network file system
             transient_errno = errno.ENOENT
         candidates.append(
             CheckpointFolder(str(checkpoint.path), checkpoint.state, checkpoint.reason, job, transient_errno)

@@ -46,11 +46,15 @@ class CopyOrigin:
     rank: int
     world_size: int
     fingerprint: dict[str, Any]
+    """What must be equal for a resume, such as the parameters' shapes and the job's seed."""
 
     # A restore needs none of the following, but the copy may become a checkpoint; see persist.py.
     export: dict[str, Any] = field(default_factory=dict)
+    """Describes the models, for an export of their weights."""
     finite_loss: Callable[[], bool | None] = lambda: None
+    """Returns whether the loss is finite, or None if that is unknown."""
     frozen: Callable[[], FrozenNote | None] = lambda: None
+    """Returns which tensors are not trained, and which of those a resume can read from the base model's files."""
 
     def header(self, progress: Progress, values: dict[str, Any]) -> SlotHeader:
         """The description of a slot, without its shards."""
@@ -72,9 +76,11 @@ class CopyOrigin:
 
 
 class Slot:
-    """Call `reserve`, `fill` and `seal` in this order. Memory is allocated and pinned once, and then reused.
+    """Writes snapshots into one slot. For each, call `reserve`, `fill` and `seal` in this order.
 
-    For a large slot, a thread can do that beforehand: after `prepare`, it calls `allocate_piece` and `pin_piece`.
+    The memory is set up once, and then reused. The file is *mapped*, its pages are *allocated*, and they are *pinned*
+    for fast copies from a GPU. For a large slot that is slow, so a background thread can do it before the first
+    snapshot: `prepare` maps the file, and `allocate_piece` and `pin_piece` do the rest bit by bit.
 
     `group`: the node's slots, including this one, that will be about as large and must fit into memory together.
     All methods may raise OSError.
@@ -119,6 +125,7 @@ class Slot:
             return
         if keep_content and self._must_grow(size) and read_checksum(self.path):
             return
+
         self._check_room(size)
         if not self._fits(size):
             self._map(size, tensors)
@@ -132,7 +139,7 @@ class Slot:
         self._allocated += _PIECE_BYTES
 
     def pin_piece(self) -> int:
-        """See `HostBuffer.pin_piece`."""
+        """Pin the next piece of the memory, and return its size."""
         assert self._buffer is not None
         return self._buffer.pin_piece()
 
@@ -167,15 +174,19 @@ class Slot:
         fingerprints: Mapping[int, str] | None = None,
         later: Container[int] = (),
     ) -> dict[int, Pair]:
-        """Copy the tensors, and wait until the copies are complete.
+        """Copy the tensors into the slot, and wait until the copies are complete.
 
-        A tensor is skipped if its entry in `fingerprints` is the same as in the previous call. Those in `later` are
-        left to the caller, who gets each (target, source), and must call `distrust` if its copies fail.
+        `fingerprints` identifies the content of each frozen tensor, by its index. A tensor whose fingerprint is the
+        same as in the previous call is in the slot already, and is skipped.
+
+        `later` has the indices of the tensors that the caller will copy itself. The result has (target, source) for
+        each of those. If such a copy fails, the caller must call `distrust`.
         """
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
         # Cleared during the copy, so that nothing is skipped next time if the copy fails.
         self._fingerprints = {}
         self.digests = {index: digest for index, digest in self.digests.items() if index in unchanged}
+
         pairs = {
             index: pair for index, pair in enumerate(zip(self.copies, tensors, strict=True)) if index not in unchanged
         }
@@ -186,7 +197,11 @@ class Slot:
         return {index: pair for index, pair in pairs.items() if index in later}
 
     def omit(self, content_ids: Mapping[int, str]) -> None:
-        """After `fill`: the empty tensors at these indices stand for frozen ones, whose ids become their digests."""
+        """Record which frozen tensors this snapshot leaves out, such as those of a base model. Call after `fill`.
+
+        `fill` was given an empty tensor at each of these indices. The id of the real content is stored as its digest,
+        so that a restore can find that content elsewhere.
+        """
         self.digests |= content_ids
 
     def distrust(self) -> None:
@@ -235,7 +250,7 @@ class Slot:
             flags |= getattr(mmap, "MAP_POPULATE", 0)
 
         with Path(self.path).open("r+b") as file:
-            lock_for_mapping(file.fileno())
+            lock_for_mapping(file.fileno())  # so that no other process frees the file while it is mapped
             if self._must_grow(size):
                 # Cut off the old seal before the file grows.
                 file.truncate(max(0, os.fstat(file.fileno()).st_size - SEAL.size))
@@ -249,6 +264,7 @@ class Slot:
     def _check_room(self, size: int) -> None:
         """Raise CheckpointError unless the node's slots fit. A copy must never trigger the out-of-memory killer."""
         wanted = size * len(self._group)
+        # What the slots have allocated already counts as available to them.
         allowed = allowed_bytes(RankMemory.SNAPSHOTS, sum(min(size, allocated_bytes(path)) for path in self._group))
         if wanted > allowed:
             raise CheckpointError(
@@ -258,11 +274,12 @@ class Slot:
 
 
 def _slot_size(tensor_bytes: int) -> int:
+    """Round up to the next page boundary above. The result is never 0, because an empty file cannot be mapped."""
     return (tensor_bytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE
 
 
 def _detached(tensor: torch.Tensor) -> torch.Tensor:
-    """Like `dense`, but makes no further tensor object for a shard, which is usually detached already."""
+    """Return the tensor detached and in dense layout. Most shards are both already, and need no new tensor object."""
     if tensor.requires_grad or tensor.layout is not torch.strided:
         return dense(tensor)
     return tensor

@@ -63,6 +63,7 @@ def _reserve_shortfall(heartbeat: HeartbeatWriter) -> int:
 def describe_remedy(missing: int) -> str:
     """Return what the user can do if `missing` more bytes are needed than are allowed."""
     more_memory = "a larger --mem" if slurm_allocation() else "more host memory"
+    # Suggest sharded saves only if they would free enough for all nodes of this host.
     if missing * nodes_on_host() <= _gathered_bytes:
         return (
             f"zrun leaves {_save_reserve_bytes >> 20} MiB free for the script's saves, which gather the state on "

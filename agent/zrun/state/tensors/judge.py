@@ -1,10 +1,14 @@
 """Finds out, on rank 0, which ranks hold equal shards, so that a save stores those only once. Pure.
 
 Comparing thousands of tensors one by one would take large messages. So tensors that are sharded alike form a *family*,
-and a rank first sends a single digest for all its shards of a family, which are called a *unit*. It sends one for each
-shard only if that digest differs from another rank's. zrun.state.components.comparison carries the messages.
+and all of one rank's shards of a family are a *unit*. Say that the family is `a` and `b`, and that ranks 0 and 2 both
+hold the first half of each. That half is a *piece*, and the two ranks are its *holders*. Then:
 
-Buffers that DDP broadcasts have the tag Replication.FIRST. They are not compared, because the lowest rank's count.
+1. `shared` asks both ranks for one digest of their whole unit.
+2. If those differ, `disputed` asks both for a digest of `a` and one of `b`.
+3. If only `b` differs, `verdicts` has `a` written once, and has rank 2 write its own copy of `b`.
+
+zrun.state.components.comparison carries the messages.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -54,8 +58,9 @@ class _Replicas:
 class Judge:
     """Leads one comparison. Call `shared`, `disputed` and `verdicts` in this order.
 
-    All arguments and results have one item per rank. `patterns` and `places` are the names and offsets of its shards,
-    and `units` tells it the number of each shard's unit. As keys in JSON, those numbers come back as strings.
+    All arguments and results are lists with one item per rank. `patterns` and `places` are the names and offsets of
+    the rank's shards. Each rank's units are numbered, and `units` has the number for each of its shards. Digests
+    arrive as JSON, so their keys are those numbers as strings.
     """
 
     def __init__(self, patterns: Sequence[Any], places: Sequence[Any]) -> None:
@@ -72,6 +77,7 @@ class Judge:
         """Given one digest for each shared unit, return the units that differ between their holders."""
         self._disputed = set()
         for index, replicas in enumerate(self._replicas):
+            # A holder of broadcast buffers was not asked for a digest, and counts as None.
             distinct_digests = {digests[holder.piece.rank].get(str(holder.unit)) for holder in replicas.holders}
             if len(distinct_digests) > 1:
                 self._disputed.add(index)
@@ -95,15 +101,19 @@ class Judge:
         return by_rank
 
     def _units_of(self, chosen: Iterable[_Replicas]) -> list[list[int]]:
+        """Return, for each rank, the units among `chosen` for which it must send digests."""
         by_rank: list[list[int]] = [[] for _ in self.units]
         for replicas in chosen:
             for holder in replicas.holders:
+                # FIRST marks buffers that DDP broadcasts. The lowest rank's values will overwrite the others', so
+                # they need no comparison.
                 if holder.tag != Replication.FIRST:
                     by_rank[holder.piece.rank].append(holder.unit)
         return by_rank
 
 
 def _find_replicas(family: Family) -> list[_Replicas]:
+    """Group a family's holders by the piece that they hold."""
     by_piece: dict[tuple[Any, ...], list[Holder]] = {}
     for holder in family.holders:
         by_piece.setdefault((holder.dtype, holder.shape, holder.piece.offsets, holder.piece.shape), []).append(holder)
@@ -117,10 +127,11 @@ def _find_replicas(family: Family) -> list[_Replicas]:
 
 def _judge_each_tensor(replicas: _Replicas, digests: Sequence[Mapping[str, list[str]]]) -> list[list[ShardVerdict]]:
     """Return the holders' verdicts for each tensor, or only once if they are the same for all tensors."""
-    not_compared = [""] * replicas.tensor_count
-    by_holder = [digests[holder.piece.rank].get(str(holder.unit), not_compared) for holder in replicas.holders]
-    contents_by_tensor = [_number_contents(tensor_digests) for tensor_digests in zip(*by_holder, strict=True)]
+    not_compared = [""] * replicas.tensor_count  # for a holder of broadcast buffers
+    digests_by_holder = [digests[holder.piece.rank].get(str(holder.unit), not_compared) for holder in replicas.holders]
+    contents_by_tensor = [_number_contents(tensor_digests) for tensor_digests in zip(*digests_by_holder, strict=True)]
 
+    # Many tensors differ between the same ranks, so each such case is judged only once.
     verdicts = {contents: _judge(replicas, contents) for contents in set(contents_by_tensor)}
     if len(verdicts) == 1:
         return list(verdicts.values())
@@ -134,12 +145,16 @@ def _number_contents(digests: Sequence[str]) -> tuple[int, ...]:
 
 
 def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[ShardVerdict]:
-    """Return each holder's verdict on one tensor. `contents` is equal for equal shards, and 0 for the lowest's."""
+    """Return each holder's verdict on one tensor.
+
+    `contents` has a number for each holder, as from `_number_contents`. With (0, 0, 1), the first two holders have
+    equal shards and get COMMON, and the third gets OWN.
+    """
     ranks_by_content: dict[int, list[int]] = {}
     for holder, content in zip(replicas.holders, contents, strict=True):
         if holder.tag != Replication.FIRST:
             ranks_by_content.setdefault(content, []).append(holder.piece.rank)
-    packed = {content: pack_ranks(ranks) for content, ranks in ranks_by_content.items()}
+    equal_ranks = {content: pack_ranks(ranks) for content, ranks in ranks_by_content.items()}
 
     verdicts: list[ShardVerdict] = []
     for holder, content in zip(replicas.holders, contents, strict=True):
@@ -151,6 +166,6 @@ def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[ShardVerdict]:
             verdicts.append(ShardVerdict(role, equal=pack_ranks([holder.piece.rank]), groups=[]))
         else:
             verdicts.append(
-                ShardVerdict(role, equal=packed[content], groups=list(packed.values()) if is_lowest else [])
+                ShardVerdict(role, equal=equal_ranks[content], groups=list(equal_ranks.values()) if is_lowest else [])
             )
     return verdicts

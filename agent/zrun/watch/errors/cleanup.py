@@ -1,11 +1,9 @@
 """Records an exception before its cleanup code can affect another rank.
 
-The earliest failure is the root cause, but the watcher thread sees an exception up to 70 ms late. By then a `finally`
-may have killed a peer, entered a mismatched collective or released a peer that fails in turn. So the operations that
-reach other ranks first check for an exception in flight: signals, child processes, collectives and store writes.
-
-The methods of `ProcessGroup` and `Store` check when they are looked up, so they add no frame and never see an argument.
-The collective recorder cannot do this, because its native form runs no Python.
+The earliest failure counts as the root cause. But zrun's background thread, which polls for exceptions, sees one up to
+70 ms late. By then a `finally` block may have killed a peer or entered a mismatched collective, and the peer would seem
+to have failed first. So each operation that can affect other ranks first checks whether an exception is in flight.
+core/hooks/table.py lists those operations.
 """
 
 import sys
@@ -28,7 +26,10 @@ def install(patches: Patches, rank: RankContext) -> None:
         if (error := sys.exc_info()[1]) is not None:
             record(error)
 
+    # Python's audit events announce signals and child processes, such as `os.kill` and `subprocess.Popen`.
     patches.listen(check)
+    # Methods such as `ProcessGroup.barrier` and `Store.set` have no such event. They check when they are looked up,
+    # which adds no frame to the call. The collective recorder cannot do this, because its native form runs no Python.
     for target in patches.targets(Kind.WRAPPER):
         patches.on_lookup(target, check)
 
@@ -39,23 +40,23 @@ class _Recorder:
     def __init__(self, rank: RankContext, script: CodeType) -> None:
         self._rank = rank
         self._script = script
+        """The code of zrun's function that calls the script. An exception that gets there is uncaught."""
         self._main = threading.main_thread().ident or 0
         self._analyzed: set[tuple[CodeType, int, type]] = set()
         """Handlers are analyzed once, since a script may run the same one in every step."""
 
     def record(self, error: BaseException) -> None:
-        """Handle an exception that is in flight while the main thread is about to reach another rank.
-
-        Its time, step and batch are noted first. unwinding.py then predicts whether the script will catch it. If it is
-        certain to end the script, `investigate` also searches for a bad sample.
-        """
+        """Handle an exception that is in flight while this thread is about to affect another rank."""
         rank = self._rank
         trace = error.__traceback__
+        # Only the main thread of the rank itself counts, not a forked child, and only until the script is over.
         if trace is None or rank.over or rank.child or threading.get_ident() != self._main:
             return
+        # An exception for control flow, such as StopIteration, is no failure. Neither is `sys.exit(0)`.
         if isinstance(error, unwinding.FOR_CONTROL) or not report.is_failure(error):
             return
 
+        # The origin is the time, step and batch at which the exception was first seen.
         if not report.has_origin(error):
             report.record_origin(rank, error)
 

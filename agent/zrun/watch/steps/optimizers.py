@@ -1,4 +1,4 @@
-"""The source of steps for a script that uses neither Session nor a framework, so that the watchdog works for any.
+"""Counts the steps of a script that uses neither Session nor a framework, so that the watchdog works for it too.
 
 Only outermost calls of `optimizer.step()` count, because ZeroRedundancyOptimizer steps an inner optimizer. With several
 optimizers, the one that steps most often defines the step. An empty step before the first real one, which only creates
@@ -41,8 +41,10 @@ class OptimizerSteps:
 
         on_batch_read    Step 5 begins.
         before_step      The update begins.
-        after_step       Step 5 is counted. The heartbeat shows step 6 already, which `rank.ahead` says, but the
-                         script's output belongs to step 5 until the next read.
+        after_step       Step 5 is counted, and `rank.announce_step` shows step 6 in the heartbeat.
+
+    From then until the next read, `rank.ahead` is true: the heartbeat is at step 6, but what the script prints, such
+    as its loss, still belongs to step 5.
 
     In a loop that reads no DataLoader, step 6 begins at once.
 
@@ -92,8 +94,8 @@ class OptimizerSteps:
     def on_batch_read(self, *, is_exhausted: bool = False) -> None:
         """Begin the next step, because the training thread is about to read a batch.
 
-        After a read that `is_exhausted`, the epoch ends, or else a loader that reads ahead hands out its last batch.
-        The next step then begins only with its update.
+        `is_exhausted` means that the loader has no batch left. Usually the epoch then ends, but a wrapper that reads
+        ahead still has a last batch to hand out. So such a read begins no step, and leaves that to the next update.
         """
         if self._training.source is not StepSource.OPTIMIZERS or self._rank.phase()[0] in _NOT_TRAINING:
             return
@@ -121,7 +123,8 @@ class OptimizerSteps:
         if self.ignore_steps:
             return
         self.calls += 1
-        if not self._running:  # GradScaler has skipped the update
+        # If GradScaler has skipped the update, this is called without a `before_step`. The step counts all the same.
+        if not self._running:
             self._training.before_update(optimizer)
         self._unwind(optimizer)
         # An inner optimizer has returned, and the outer one is still running.
@@ -153,17 +156,21 @@ class OptimizerSteps:
         self._running = outer
 
     def may_complete_step(self, optimizer: Any) -> bool:
-        """Return False for an update that follows the one with which this source has counted the step, as in a GAN."""
+        """Return whether this optimizer's update begins a round, because it repeats or the round is still empty.
+
+        That is false for a GAN's G, whose step was counted at D. If another source counts the steps, it is always true.
+        """
         return optimizer in self._round or not (self._is_source and self._round)
 
     def _count(self, optimizer: Any) -> None:
-        """Count a step when an optimizer repeats: each live optimizer steps once per round."""
+        """Count a step if this update begins a round. Otherwise only add the optimizer to the current round."""
         if not self.may_complete_step(optimizer):
             self._round.add(optimizer)
             return
         # Begin a new round. A round of one already holds just this optimizer, and can stay.
         if len(self._round) != 1:
-            self._round = weakref.WeakSet([optimizer])  # atomic: the watcher checks whether it is empty
+            # Replace the set instead of clearing it. Another thread takes an empty round for the end of the training.
+            self._round = weakref.WeakSet([optimizer])
 
         self._training.count_step(self._training.step + 1)
         if not self._batch_read:  # no batch read will mark the start of the next step
@@ -172,7 +179,8 @@ class OptimizerSteps:
 
         self._batch_read = False
         step = self._training.step
-        # No read has begun the step just counted, as with the first one, so the output still lacks its marker.
+        # A marker in the script's output says which step the following lines belong to. It is normally written when a
+        # read begins the step. If none has, as in the first step, write it now.
         if self._output_step < step:
             self._output_step = step
             self._rank.mark_step(step, None, time.time())
@@ -211,7 +219,11 @@ class OptimizerSteps:
         self._resume = resume
 
     def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
-        """Adopt the count of the checkpoint that the script has loaded, before its first step or `after_warm_up`."""
+        """Go on counting from `done`, the step of the checkpoint that the script has loaded.
+
+        Normally that is allowed only before the first step. `after_warm_up` means that the script has taken some steps
+        before its load. The count may then jump forward, but never back.
+        """
         step = self._training.step
         can_adopt = done >= step if after_warm_up else not step
         if done and can_adopt and self._is_source:
@@ -249,15 +261,17 @@ class OptimizerSteps:
         return self._training.step > 0 and self._is_source and not self._round
 
     def poll(self, at_boundary: bool) -> None:
-        """Detect the end of a training loop, which often frees its optimizer.
+        """Leave the phase of the steps once the script has freed its optimizers, so that no further step is expected.
 
-        Only the watcher thread's calls count. The training thread calls `at_boundary`, when a step or phase ends.
+        zrun's background thread calls this periodically. The training thread calls it too, with `at_boundary`, and
+        those calls are ignored.
         """
         heartbeat = self._rank.heartbeat
         if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
             return
         phase, _ = heartbeat.phase
-        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):  # no train() will end it
+        # A last evaluation is left too, because no `model.train()` will follow to end it.
+        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):
             self.evaluating = False
             heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
 

@@ -157,6 +157,7 @@ class Passthrough:
                 self._process.kill()
 
         self._control.close()
+        # When it ends by itself, the process exits with 0, or with 1 if it has lost output.
         if self._process.returncode not in (0, 1):
             console.say("zrun: output may be missing here, because the console process was killed; see `zrun logs`")
         return Exit.OWN_FAILURE if self._process.returncode and code == Exit.DONE else code

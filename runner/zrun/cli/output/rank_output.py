@@ -44,6 +44,7 @@ class RankLines:
         self._ranks = ranks or LocalRanks(1, frozenset({0}))
         self._followers: dict[int, FileFollower] = {}
         self._shown_failures: set[tuple[int, int]] = set()
+        """The (attempt, rank) of each failure that `tail_failed_ranks` has handled."""
 
     def seek_to_end(self) -> None:
         """Seek to the end of the newest attempt, because earlier launches have shown the rest."""
@@ -54,15 +55,16 @@ class RankLines:
     def new(self) -> Iterator[Line]:
         """Yield the selected ranks' new lines, draining each attempt before moving to the next."""
         while True:
-            later = [attempt for attempt in files.attempts(self._folder) if attempt > self._attempt]
+            later_attempts = [attempt for attempt in files.attempts(self._folder) if attempt > self._attempt]
             self._follow_new_ranks()
             for follower in self._followers.values():
                 yield from follower.read()
-                if later:
+                # One read returns a few MiB at most. This log is about to be left for good, so read once more.
+                if later_attempts:
                     yield from follower.read()
-            if not later:
+            if not later_attempts:
                 return
-            self._attempt = later[0]
+            self._attempt = later_attempts[0]
             self._followers = {}
 
     def _follow_new_ranks(self, *, at_end: bool = False) -> None:
@@ -75,6 +77,7 @@ class RankLines:
         for incident in incidents:
             rank = incident["rank"]
             attempt = incident["attempt"] or self._attempt
+            # A suspicion is a hang that is not confirmed, so its rank has not failed.
             if rank is None or incident["suspicion"] or (attempt, rank) in self._shown_failures:
                 continue
             self._shown_failures.add((attempt, rank))

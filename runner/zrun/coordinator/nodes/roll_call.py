@@ -17,7 +17,7 @@ from zrun.wire.report import JobReport
 
 
 def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], report: JobReport) -> list[RollCalled]:
-    """Return an event if the ranks' standings may explain the failures in `report`.
+    """Return one event if the ranks' standings may explain the failures in a node's `report`, and otherwise none.
 
     That is so in three cases:
 
@@ -28,32 +28,35 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
     An attempt gets only one such event. So the last two cases wait until each remaining rank that has called a
     collective has reported its standings. The caller tries again with later reports.
     """
-    entries = [table.nodes[node] for node in nodes if node in table.nodes]
-    standings = {rank: positions for entry in entries for rank, positions in entry.standings(job).items()}
+    node_entries = [table.nodes[node] for node in nodes if node in table.nodes]
+    standings = {rank: positions for entry in node_entries for rank, positions in entry.standings(job).items()}
     mismatch = describe_mismatch(standings)
 
-    is_refused = False
-    may_miss_peer = False
+    ddp_has_raised = False
+    may_follow_early_exit = False
     for fields in report.failures:
         with suppress(AttributeError, KeyError, TypeError, ValueError):  # the wire does not check these fields
             failure = Failure.from_dict(fields)
-            is_refused |= is_refused_by_ddp(failure)
-            may_miss_peer |= weigh(failure) in {Weight.EARLY, Weight.ECHO}
-    if not (mismatch or is_refused or may_miss_peer):
+            ddp_has_raised |= is_refused_by_ddp(failure)
+            may_follow_early_exit |= weigh(failure) in {Weight.EARLY, Weight.ECHO}
+    if not (mismatch or ddp_has_raised or may_follow_early_exit):
         return []
 
-    rows = {}
-    exits = {}
-    for entry in entries:
+    heartbeats = {}
+    nodes_of_finished_ranks = {}
+    for entry in node_entries:
         for row in entry.rows_of(job, attempt):
-            rows[row.rank] = row
+            heartbeats[row.rank] = row
             if row.has_finished:
-                exits[row.rank] = entry.node
+                nodes_of_finished_ranks[row.rank] = entry.node
 
-    has_positions = all(rank in standings or rank in exits or not row.coll_seq for rank, row in rows.items())
-    if not mismatch and not (has_positions and (exits or is_refused)):
+    has_positions = all(
+        rank in standings or rank in nodes_of_finished_ranks or not row.coll_seq for rank, row in heartbeats.items()
+    )
+    if not mismatch and not (has_positions and (nodes_of_finished_ranks or ddp_has_raised)):
         return []
 
-    reports = [node_report for entry in entries if (node_report := entry.job(job)) is not None]
-    exit_node = exits[min(exits)] if exits else ""
-    return [RollCalled(attempt, list(mismatch), find_paths(rows, standings, reports), exit_node)]
+    reports = [node_report for entry in node_entries if (node_report := entry.job(job)) is not None]
+    exit_node = nodes_of_finished_ranks[min(nodes_of_finished_ranks)] if nodes_of_finished_ranks else ""
+    # `find_paths` groups the ranks by where they are: their phase, their step and their collective.
+    return [RollCalled(attempt, list(mismatch), find_paths(heartbeats, standings, reports), exit_node)]

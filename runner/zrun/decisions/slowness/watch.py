@@ -19,7 +19,7 @@ class SlownessWatch:
 
     def __init__(self) -> None:
         self.mean: Account | None = None
-        """The mean of the typical ranks' latest accounts."""
+        """The mean of the latest accounts of the *typical* ranks: all but those that only wait while others save."""
         self.spent: Account | None = None
         """What those ranks have spent between the last two looks."""
         self._accounts: Mapping[int, Account] = {}
@@ -35,13 +35,17 @@ class SlownessWatch:
     def look(
         self, accounts: Mapping[int, Account], loader: LoaderInfo | None, protection: Protection | None = None
     ) -> list[Finding]:
-        """Take the latest accounts, about once a second. Return findings and withdrawals, which may be repeated."""
-        mean = mean_account(accounts.values())
+        """Take the latest accounts by rank, about once a second, and return the findings.
+
+        A finding may repeat or withdraw an earlier one. `loader` describes the DataLoader that the ranks wait for, and
+        `protection` says what kind of loop they run and who saves it.
+        """
+        mean_of_all_ranks = mean_account(accounts.values())
         earlier = self._accounts
         self._accounts = dict(accounts)
         self.mean = job_account(accounts)
 
-        if accounts.keys() != earlier.keys() or mean.total_s < mean_account(earlier.values()).total_s:
+        if accounts.keys() != earlier.keys() or mean_of_all_ranks.total_s < mean_account(earlier.values()).total_s:
             self.spent = None
             self._slow_saves = SlowSaveDetector()
             self._data_wait = DataWaitDetector()
@@ -49,9 +53,9 @@ class SlownessWatch:
         else:
             self.spent = self.mean.since(mean_account(earlier[rank] for rank in typical_ranks(accounts)))
 
-        saver = max(accounts.values(), key=lambda account: account.parts_s[Part.SAVE])
+        longest_saver = max(accounts.values(), key=lambda account: account.parts_s[Part.SAVE])
         return [
             *self._data_wait.look(accounts, loader),
-            *self._slowdown.look(mean),
-            *self._slow_saves.look(saver, protection),
+            *self._slowdown.look(mean_of_all_ranks),
+            *self._slow_saves.look(longest_saver, protection),
         ]

@@ -18,7 +18,7 @@ _WRITTEN_BY_ZRUN: Final = re.compile(
     """,
     re.VERBOSE,
 )
-"""The names of the format. A folder without a manifest has no list of its files."""
+"""The file names that zrun uses. A pattern is needed, because a folder without a manifest has no list of its files."""
 
 
 def find_added(folder: StoragePath) -> list[str]:

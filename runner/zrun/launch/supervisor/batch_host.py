@@ -1,7 +1,7 @@
-"""Requeues a Slurm job that has lost its first node, which ran the batch script and the coordinator.
+"""Requeues a Slurm job that has lost its *batch host*: the first node, which ran the batch script and the coordinator.
 
 With `--no-kill`, Slurm only removes a failed node from the job, even the first one, and the other nodes would idle
-until the time limit. So each of them watches, beside its agent. A command that follows the job does so too.
+until the time limit. So each of them watches for that loss, and so does a user's command that follows the job.
 
 The requeue takes the nodes' memory, so it waits until their agents have written the newest snapshot to disk.
 """
@@ -35,7 +35,10 @@ def _watch(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
 
 
 def look_now(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
-    """Call at a SIGTERM, which may mean that Slurm has killed the batch script. The process waits for this at exit."""
+    """Check at once after a SIGTERM, which may mean that Slurm has killed the batch script.
+
+    The thread is no daemon, so the process does not exit before the check is done.
+    """
     threading.Thread(target=lambda: _look(folder, job, was_signalled=True), name="batch-host-look").start()
 
 
@@ -57,7 +60,7 @@ def _coordinator_listens(folder: RunFolder) -> bool:
 
 def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled: bool = False) -> None:
     """Requeue the job if Slurm says that nobody has ended it, and that its nodes no longer include the batch host."""
-    facts = describe(job.id)
+    facts = describe(job.id)  # the fields of `scontrol show job`
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
     if not is_unfinished or facts.get("Restarts") != str(job.restarts):
         return
@@ -67,15 +70,16 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled
     nodes = run("scontrol", "show", "hostnames", facts["NodeList"]).stdout.split()
     if not nodes or facts["BatchHost"] in nodes:
         return
-    # After a signal, the allocation ends anyway, and nobody would be left to ask again.
+    # Without a signal, the requeue can wait for a later check. After one, the allocation ends, and no check follows.
     if was_signalled or not _must_wait(folder, nodes):
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
 
 
 def _must_wait(folder: RunFolder, nodes: list[str]) -> bool:
-    """Tell all nodes of the requeue, and return whether any of them holds it back.
+    """Return whether any node holds the requeue back, because it has yet to write its snapshot to disk.
 
-    Their ranks may still be training, if the first node had none.
+    Each such node is told that the requeue waits for it. It may not have noticed the loss: if the batch host ran no
+    ranks, the training is still going on.
     """
     try:
         holders = [node for node in nodes if requeue_hold.announce_requeue(folder, node)]
@@ -85,8 +89,11 @@ def _must_wait(folder: RunFolder, nodes: list[str]) -> bool:
 
 
 def _was_killed_with_a_node(facts: dict[str, str]) -> bool:
-    """If a node that is set down still answers, Slurm 22.05 kills the batch script there, and the job fails.
+    """Return whether the job is ending only because Slurm has killed its batch script along with a node.
 
-    Ask right at the SIGTERM. After `KillWait`, a cancelled job would look the same.
+    Slurm 22.05 does that if the batch host is set down while it still answers. The job has then shrunk, which gives
+    it a `ResizeTime`, and its script has died of SIGKILL, which is the exit code "0:9".
+
+    This holds only right at the SIGTERM. `KillWait` seconds later, a cancelled job's script gets SIGKILL too.
     """
     return facts.get("JobState") == "COMPLETING" and "ResizeTime" in facts and facts.get("ExitCode") == "0:9"

@@ -84,7 +84,9 @@ class SupervisorWatch:
     def _replace(self) -> None:
         """Start a supervisor. If too many have died early, and only the coordinator is left, end that instead."""
         if self._tries >= _MAX_FAILED_STARTS and list(living_children(self._folder)) == ["coordinator"]:
-            os.kill(os.getpid(), signal.SIGINT)  # no agent will come; the command then says how to resume
+            # As the only living child, this process is that coordinator. No agent will come, so it stops, and the
+            # user's command then says how to resume.
+            os.kill(os.getpid(), signal.SIGINT)
             return
 
         self._tries += 1

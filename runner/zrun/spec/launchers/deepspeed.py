@@ -65,6 +65,7 @@ def _translate_resources(translation: Translation, options: dict[str, str]) -> N
     hostfile = translation.workdir / options.get("hostfile", _DEFAULT_HOSTFILE)
     hosts = _read_hostfile(hostfile) if "hostfile" in options or hostfile.is_file() else {"localhost": []}
     if "include" in options:
+        # A host that is included without a list of slots keeps all of them.
         hosts = {host: slots or hosts[host] for host, slots in _read_filter(options["include"], hosts).items()}
     for host, slots in _read_filter(options.get("exclude", ""), hosts).items():
         if slots and not hosts[host]:

@@ -30,6 +30,7 @@ def translate(translation: Translation) -> None:
     module = False
     while words and words[0].startswith("-") and not module:
         word = words.pop(0)
+        # A value may be attached, as in `-Wignore`, or be the next word, as in `-W ignore`.
         letter = word[1:2]
         value = word[2:]
         if letter in ("m", "W", "X") and not value and words:
@@ -53,5 +54,5 @@ def translate(translation: Translation) -> None:
     # The value is the number of repetitions, so -OO becomes PYTHONOPTIMIZE=2.
     for letter in flags.replace("u", ""):
         translation.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
-    translation.execute = False
+    translation.execute = False  # what remains is run by Python, and is no executable of its own
     translation.set_program(words, module=module, no_python=False)

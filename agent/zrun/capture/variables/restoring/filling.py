@@ -1,11 +1,14 @@
-"""Gives a live or newly made value its saved items, content and attributes, in place.
+"""Restores one object of a captured script in place: its items, its content and its attributes.
 
-A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
-what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
-does not exist or cannot be made.
+A *node* is the dict that describes the saved object, and a View describes the live one in the same terms. A node's
+`keys`, `items` and `members` (attributes) are *references*, of four kinds:
 
-A node's `keys`, `items` and `members` (attributes) are *references*: `[index]` for another node, or an *atom*, which is
-an immutable value such as a number.
+    0.5                           an *atom*, which is an immutable value
+    [7]                           the object of node 7
+    {"clock": [name, seconds]}    a clock reading, such as a start time, relative to the moment of the save
+    {"left": true}                a value that is *left* as the restarted script has set it
+
+MISSING stands for a value that does not exist or cannot be made.
 """
 
 import os
@@ -38,13 +41,14 @@ class ReferenceResolver(Protocol):
 class Filler:
     references: ReferenceResolver
     overrides: Overrides
-    """Collects the values that the set-up has set differently, so that the user can be told."""
+    """Collects the settings that the restore undoes, such as an `lr` edited since the save, to tell the user."""
     is_reading: Callable[[Any, str], bool]
     """Tells from a live value and its name whether it is a reading of this process's clock."""
     final: bool
-    """A resume makes several passes over the nodes. In a final one, the loops are at their saved iterations."""
+    """A resume makes several passes over the nodes. In a final one, the script's loops are back where they were."""
 
     def fill(self, node: Node, value: Any, view: View, *, is_new: bool) -> None:
+        """Make `value` equal to `node`. With `is_new`, the restore has created the value, and not the script."""
         if node["kind"] == Kind.DICT:
             self._fill_dict(node, value, view)
         elif node["kind"] == Kind.CACHE:
@@ -59,15 +63,18 @@ class Filler:
         items = self.references.resolve_items(node, view)
         if items is None or are_same(view.items, items):
             return
+
+        # The script has built a list of plain values, such as `milestones = [30, 60]`, and the saved one differs.
         has_only_atoms = not any(map(graph.is_node, node.get("items", ())))
         if has_only_atoms and not is_new:
             self.overrides.note_content(node)
+
         base: Any = deque if isinstance(value, deque) else list  # so that no code of a subclass runs
         base.clear(value)
         base.extend(value, items)
 
     def _fill_dict(self, node: Node, value: dict[Any, Any], view: View) -> None:
-        """Replace a dict's items, unless one is missing that was not *left* to the script, as transient ones are."""
+        """Give a dict its saved items, in their saved order. If one cannot be made, leave the dict as it is."""
         assert view.keys is not None
         live = dict(zip(view.keys, view.items, strict=True))
         pairs = []
@@ -77,11 +84,11 @@ class Filler:
             item = self._resolve_named(node, "items", position, key, live.get(key, MISSING))
             if item is not MISSING:
                 pairs.append((key, item))
-            elif not graph.is_left(node["items"][position]):
+            elif not graph.is_left(node["items"][position]):  # an item that is left to the script may be absent
                 return
 
-        has_keys = are_same(view.keys, [key for key, _ in pairs])
-        if not (has_keys and are_same(view.items, [item for _, item in pairs])):
+        has_same_keys = are_same(view.keys, [key for key, _ in pairs])
+        if not (has_same_keys and are_same(view.items, [item for _, item in pairs])):
             base: Any = OrderedDict if isinstance(value, OrderedDict) else dict
             base.clear(value)
             for key, item in pairs:
@@ -114,14 +121,17 @@ class Filler:
                     object.__delattr__(value, name)
 
     def _resolve_named(self, node: Node, field: str, place: Any, name: Any, current: Any) -> Any:
-        """Return the value for an attribute, or for the item of a dict.
+        """Return the value that an attribute or a dict's item must get. `current` is its live value.
 
-        Its reference is `node[field][place]`. `name` is the attribute's name or the key, and `current` the live value.
+        For the attribute `lr`, the `field`, `place` and `name` are "members", "lr" and "lr". For a dict whose first
+        key is "lr", they are "items", 0 and "lr".
         """
         reference = node[field][place]
         if graph.is_left(reference):
             return current
         if graph.is_clock(reference):
+            # Keep a reading that the restarted script has taken. Otherwise make one: a start time that was 60 s old
+            # at the save becomes the time 60 s ago.
             has_live_reading = current is not MISSING and self.is_reading(current, name)
             return current if has_live_reading else clocks.reading(*reference[graph.CLOCK])
 
@@ -129,7 +139,8 @@ class Filler:
         if graph.is_node(reference) or current is MISSING or value is MISSING or are_same([current], [value]):
             return value
 
-        # The atom differs from the live one. Unless training has changed it, the set-up must have.
+        # The saved atom replaces a different live one. That is expected of a value that training changes, such as a
+        # counter. Any other value with a name is a setting, which the restarted script has chosen differently.
         path = graph.child_path(node, name, is_member=field == "members")
         if type(name) is not str or path in self.overrides.changed_by_training:
             return value

@@ -9,6 +9,8 @@ The forms are:
     COMMAND    zrun python train.py     the command may train or launch, so it runs as the only rank of a job
     LAUNCHER   zrun torchrun train.py   the command runs as a plain child, and only its launches become jobs
 
+The last two are *whole commands*, which zrun runs in front of. The module `in_front` has their helpers.
+
 The parsers raise `Wrong` for invalid input, which `run` turns into a UsageError.
 """
 
@@ -93,7 +95,8 @@ def run(ctx: click.Context) -> int:
             options[TYPED] = typed
         return _run_command(form, options, pairs, program)
     except (Wrong, UsageError, SpecError, NotAllowedError) as error:
-        if (nodes := options.get("nnodes", "1")) != "1":  # the other tasks would wait for this one
+        # Under srun, the other nodes' tasks would wait for this one, so end the whole Slurm step.
+        if (nodes := options.get("nnodes", "1")) != "1":
             atexit.register(slurm_job.end_step, nodes)  # after the message has been printed
         if isinstance(error, Wrong):
             raise UsageError(error.message, error.suggestion) from None
@@ -110,12 +113,14 @@ def read_request(
     translation.follows_path = translation.once_per_node
     if form is not Form.LAUNCHER:
         return torchrun_form.read_command(options, overrides, program, translation)
-    # Only the settings are read, with any module in the command's place.
+    # `read_command` would translate the launcher, which must run as it is. So read zrun's options with a dummy
+    # program, and then put the real command in its place.
     request = torchrun_form.read_command(options, overrides, ["-m", "zrun.worker"], translation)
     return replace(request, spec=in_front.with_command(request.spec, program, options.get("name")))
 
 
 def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str]], program: list[str]) -> int:
+    """Build the job, run it in its form, and return the exit status."""
     if "fresh" in options and "resume" in options:
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
     step = _read_step(options)
@@ -136,7 +141,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     if form is Form.LAUNCHER:
         return in_front.run_launcher(spec, runs_dir)
 
-    # srun has started this command, so it is one of a step's tasks.
+    # Inside a Slurm step, srun has started this command as one of its tasks.
     if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
         spec = msgspec.structs.replace(spec, torchrun=msgspec.structs.replace(spec.torchrun, is_task=True))
     command = Command(
@@ -166,8 +171,9 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
 
 
 def _warn_of_unused_fields(form: Form, spec: JobSpec, pairs: list[tuple[str, str]]) -> None:
+    """Warn of job fields that have no effect in this form, if the user has given any with --set."""
     fields = [value.partition("=")[0].strip().replace("-", "_") for name, value in pairs if name == "set"]
-    if not fields:  # torchrun's own options mean what they do there
+    if not fields:
         return
 
     if form is Form.LAUNCHER:

@@ -9,11 +9,8 @@ than the answer, but must not do worse.
 2. The checkpoint from before the job with which the first attempt began.
 3. The start of the training, with the `Obstacle` to a resume.
 
-An attempt's `protection` is its ranks' report of the kind of loop, of who saves it, and of whether it has loaded a
-state. A *resume risk* is a rank's warning that a resume would not be exact. An *export* is a save of the weights
-without the optimizer.
-
-The functions from `has_lost_work` on use these facts for the job's messages.
+An attempt's `protection` is what its ranks have reported: the kind of loop, who saves it, and whether it has loaded a
+state. `job.script_save` is the script's newest save, with the attempt that has made it.
 """
 
 import shlex
@@ -34,7 +31,7 @@ _NOT_IN_STATE: Final = {
     "optimizer-not-saved": "an optimizer",
     "scheduler-not-saved": "a scheduler",
 }
-"""What zrun's own state lacks, by the resume risk that has reported it."""
+"""What zrun's own state lacks, by the code of the *resume risk*: a rank's warning that a resume would be inexact."""
 _NOT_IN_SCRIPT_SAVE: Final = {
     "weights-differ": "the exact weights",
     "generators-differ": "the random generators",
@@ -85,7 +82,8 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
     zrun_point = find_state(job, snapshot_step)
     script_point = _find_script_checkpoint(job)
     if script_point is not None and zrun_point is not None and job.script_save is not None:
-        # The script's save wins if it is newer by more than `lead` steps. With None, it is never certain to win.
+        # zrun's state is exact, so it may be worth repeating some steps. With a `lead` of 20, a state of step 100 is
+        # preferred to the script's saves up to step 120. With None, the script's save is never certain to be chosen.
         lead = job.script_save.save.lead
         return script_point if lead is not None and script_point.step > zrun_point.step + lead else zrun_point
     return zrun_point or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
@@ -94,11 +92,13 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
 def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
     """Return the newest of zrun's own states that a restart may use."""
     current = job.current
-    # Once zrun has refused to resume the script's loop, none of the states saved until then is restored.
+    # `state_refused` means that zrun has declined to resume the script's loop in that attempt. No state that was saved
+    # until then will be restored.
     if current is None or current.state_refused:
         return None
     missing = _name_missing(job, _NOT_IN_STATE)
-    if job.rollback_step is not None:  # until the job has committed a checkpoint, each attempt goes back again
+    # After a rollback, each attempt goes back to that step again, until the job has committed a new checkpoint.
+    if job.rollback_step is not None:
         path = next((checkpoint.path for checkpoint in job.checkpoints if checkpoint.step == job.rollback_step), "")
         return ResumePoint(ResumeKind.ZRUN, job.rollback_step, "disk", path, missing=missing)
 
@@ -110,8 +110,8 @@ def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
         points.append(ResumePoint(ResumeKind.ZRUN, saved.step, "disk", saved.path, missing=missing))
     if snapshot_step is not None:
         # The snapshot that an attempt has resumed from stays until the attempt has taken its own.
-        restored = current.resumed_step if current.resumed_tier in {"memory", "peer"} else 0
-        points.append(ResumePoint(ResumeKind.ZRUN, snapshot_step or restored or 0, "memory", missing=missing))
+        restored_step = current.resumed_step if current.resumed_tier in {"memory", "peer"} else 0
+        points.append(ResumePoint(ResumeKind.ZRUN, snapshot_step or restored_step or 0, "memory", missing=missing))
     return max((point for point in points if point.step), key=lambda point: point.step, default=None)
 
 
@@ -122,8 +122,8 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
 
     save = job.script_save.save
     missing = dict.fromkeys(filter(None, (save.lacks, *_name_missing(job, _NOT_IN_SCRIPT_SAVE))))
-    is_tried = any(has_loaded_since(attempt, job.script_save) for attempt in job.attempts)
-    how = "as the last restart did" if is_tried else save.how
+    was_loaded = any(has_loaded_since(attempt, job.script_save) for attempt in job.attempts)
+    how = "as the last restart did" if was_loaded else save.how
     return ResumePoint(
         ResumeKind.SCRIPT, save.step, path=save.path, how=how, missing=tuple(missing), origin=job.script_origin
     )
@@ -131,13 +131,16 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
 
 def _find_starting_point(job: Job) -> ResumePoint | None:
     """Return the checkpoint from which the job's first attempt began. A restart is given the same one."""
+    # If any attempt has trained without a known resume, the next one may do so too.
     trained_attempts = [attempt for attempt in job.attempts if attempt.first_step]
     if not trained_attempts or not all(attempt.resumed_step for attempt in trained_attempts):
         return None
 
+    # Only the job's very first attempt is sure to have loaded a checkpoint from before the job.
     first = trained_attempts[0]
     if first is not job.attempts[0] or first.resumed_tier != "disk" or first.resumed_step is None:
         return None
+    # `resumed_from` is the checkpoint's path, if that is known.
     if first.resumed_from and first.protection is not None and first.protection.saver == "zrun":
         return ResumePoint(ResumeKind.ZRUN, first.resumed_step, "disk", first.resumed_from)
     return ResumePoint(ResumeKind.SCRIPT, first.resumed_step, path=first.resumed_from or "", how="as at its start")
@@ -155,15 +158,16 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     is_plain = protection.loop == "plain"
 
     advice = ""
-    is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
-    if is_saving and not (job.over and save is not None):
+    zrun_is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
+    # Once the job is over, zrun will save nothing more. If the script has saved, explain why that does not help.
+    if zrun_is_saving and not (job.over and save is not None):
         obstacle = Obstacle.NOT_SAVED_YET
         advice = "" if job.over else f"`zrun save {job.job}` saves it now."
     elif spec.observe:
         obstacle = Obstacle.OBSERVED
     elif spec.checkpoint.resume == "never":
         obstacle = Obstacle.NEVER
-    elif save is not None and save.is_export and save.lacks:
+    elif save is not None and save.is_export and save.lacks:  # an export has the weights, but no optimizer
         obstacle = Obstacle.EXPORT
         advice = _SESSION_ADVICE if is_plain else ""
     elif use is Use.REFUSED:
@@ -176,7 +180,8 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
         advice = "If the script can resume by itself, make its command do so."
     else:
         obstacle = Obstacle.NO_CHECKPOINT
-        advice = _SESSION_ADVICE if is_plain and not spec.restart.args else ""  # with those, the user expects a save
+        # A user who has set `restart.args` expects the script to save, and needs no Session.
+        advice = _SESSION_ADVICE if is_plain and not spec.restart.args else ""
 
     path = save.path if save else ""
     return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
@@ -198,6 +203,9 @@ def _name_missing(job: Job, by_code: dict[str, str]) -> tuple[str, ...]:
     return tuple(what for code, what in by_code.items() if code in codes)
 
 
+# What the job's messages say about saves and lost work
+
+
 def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
     """Return whether the attempt has trained from step 1, although an earlier one had trained."""
     if attempt.started_over:
@@ -205,16 +213,17 @@ def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
     has_loaded = attempt.protection.has_loaded if attempt.protection is not None else None
     if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
         return False
-    # For both values, None means unknown, which proves no loss.
+    # Either value is None if it is unknown. Only a definite 0 or False shows that the attempt has loaded nothing.
     began_at_one = attempt.resumed_step == 0 or has_loaded is False
     return began_at_one and any(other.has_trained for other in job.attempts if other.number < attempt.number)
 
 
 def own_checkpoint_step(job: Job) -> int | None:
-    """Return the step of zrun's checkpoint if the job would resume from that, which may be a Session's step 0."""
+    """Return the step of zrun's checkpoint if the job would resume from that, and otherwise None."""
     point = find_resume_point(job)
     if point is not None and point.source is ResumeKind.ZRUN:
         return point.step
+    # A Session may have saved step 0, before any training. `find_state` does not count that as a resume point.
     saved = job.newest_checkpoint
     return 0 if saved is not None and not saved.step and job.script_save is None else None
 
@@ -232,28 +241,29 @@ def describe_saves(job: Job) -> str:
         return f"the newest checkpoint is step {step}"
     point = find_resume_point(job)
     attempt = job.current
-    if point is None or attempt is None or (last := job.script_save) is None:
+    if point is None or attempt is None or (script_save := job.script_save) is None:
         return "zrun saved no checkpoint of its own"
 
-    text = f"the script's last save that zrun saw finish is of {name_step(last.save.step, job.script_origin)}"
+    text = f"the script's last save that zrun saw finish is of {name_step(script_save.save.step, job.script_origin)}"
     everything = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
     if point.obstacle is Obstacle.IGNORED:
         return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"
     if point.obstacle is Obstacle.EXPORT:
         return f"{text}, but it holds no optimizer state, so a restart may repeat {everything}"
     # The latest attempt has neither written this save nor resumed from it, so their steps cannot be compared.
-    if last.attempt != attempt.number and last.save.step != attempt.resumed_step:
-        return f"{text} of attempt {last.attempt}"
+    if script_save.attempt != attempt.number and script_save.save.step != attempt.resumed_step:
+        return f"{text} of attempt {script_save.attempt}"
     # The ranks have left their work to other processes, whose steps zrun has not counted.
     if not attempt.watched:
         return text
-    text += f"; steps lost since then: {max(0, attempt.reached - last.save.step)}"
+    text += f"; steps lost since then: {max(0, attempt.reached - script_save.save.step)}"
     is_certain = point.source is ResumeKind.SCRIPT
     return text if is_certain else f"{text} if the script loads it, and otherwise all {attempt.reached}"
 
 
 def describe_final_save(job: Job, attempt: AttemptRecord) -> str:
     """Say whether a stopped attempt has saved its last step, or else what a later launch will resume from."""
+    # A node's `stopped_at` is the step after which its ranks have obeyed the stop request.
     stop_steps = [
         node.stopped_at for node in members(job) if node.attempt == attempt.number and node.stopped_at is not None
     ]
@@ -267,11 +277,13 @@ def describe_final_save(job: Job, attempt: AttemptRecord) -> str:
         return f"the last save failed ({failed_saves[-1]['error']}), {saves}"
     if stop_steps:
         return f"the ranks on {', '.join(late_nodes)} did not stop with the others at step {min(stop_steps)}, {saves}"
+    # No node has stopped at a step. Mention the missing final checkpoint only if zrun would have written one.
     zrun_was_saving = (
         attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
     )
     if own_checkpoint_step(job) is not None or (zrun_was_saving and job.script_save is not None):
         return f"no final checkpoint was saved, {saves}"
+    # Name any signal but the usual SIGTERM, if the script has never been seen to save.
     if job.pending_stop is not None and job.pending_stop.signal != "TERM" and job.script_save is None:
         return f"the script got SIG{job.pending_stop.signal}, and {saves}"
     return saves

@@ -27,7 +27,7 @@ SCRIPT_ERRORS: Final = frozenset(
         "FileNotFoundError",
     }
 )
-"""Exceptions that indicate a broken script before its first step. FileNotFoundError counts only in the bootstrap."""
+"""Exceptions that indicate a broken script if they occur before its first step."""
 
 
 def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> str:
@@ -44,6 +44,11 @@ def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, v
 
 
 def _never_began(job: Job, attempt: AttemptRecord) -> bool:
+    """Return whether the job has completed no step, and none of its attempts counts as started.
+
+    An attempt gets its `started_at` once every rank has completed a step. Some scripts have no steps, so it also gets
+    one after running for a while without any.
+    """
     return job.best_step == 0 and attempt.completed == 0 and all(other.started_at is None for other in job.attempts)
 
 
@@ -63,6 +68,7 @@ def _is_script_error(failure: Failure) -> bool:
     name = short_type(failure)
     if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
         return False
+    # In the phase "boot", none of the script has run yet, so the missing file is not one of its data files.
     return name != "FileNotFoundError" or failure.phase == "boot"
 
 
@@ -70,7 +76,8 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     """Return whether the script failed in the same way on every rank before the first step."""
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
         return False
-    # A plain loop still shows its set-up during step 1. Since V8, a batch in `data` proves that this step has begun.
+    # A plain loop still reports the phase "setup" during step 1. So since policy V8, a failure that names a batch in
+    # its `data` counts as one in that step.
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
 
