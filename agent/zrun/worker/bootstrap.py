@@ -109,7 +109,11 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         exit_exception = None
         script_end.report_finished(rank)
 
-    atexit.register(rank.raise_flag, Flag.THREADS_JOINED)  # the last one registered runs first
+    # Python joins the script's threads, and then runs the newest exit handler first. So this flag tells the agent that
+    # only exit handlers and the teardown remain.
+    atexit.register(rank.raise_flag, Flag.THREADS_JOINED)
+
+    # FINISHED with a nonzero status means that the script has chosen that status, and has not failed.
     if is_added and isinstance(exit_exception, SystemExit) and exit_exception.code and rank.has_flag(Flag.FINISHED):
         _report_unused_status(rank, exit_exception)
     elif exit_exception is not None:

@@ -472,14 +472,22 @@ def _build_failure(
         measurements=_measurements(worker, report, uses_stack=bool(related_exception or not report.get("where"))),
         outage=report.get("outage"),
     )
+    return _correct_blamed_data(failure, worker, report)
 
-    if report.get("in_worker"):  # the rank's own line and batch are only where it has noticed the worker's death
+
+def _correct_blamed_data(failure: Failure, worker: WorkerRecord, report: RankEvent) -> Failure:
+    """A failure names the batch that the rank was processing. Replace or remove that where it would mislead."""
+    # A DataLoader worker has died. The rank's own line and batch are only where it has noticed that.
+    if report.get("in_worker"):
         failure = replace(failure, where=report.get("where"), batch=report.get("batch"))
-    if failure.code == ErrorCode.BAD_LOSS:  # every rank raises it, also for the samples of another
+    # Every rank raises for a bad loss, even if another rank's samples have caused it.
+    if failure.code == ErrorCode.BAD_LOSS:
         failure = replace(failure, data=None)
     failure = _locate_device_error(failure, worker.synchronized)
+    # If a leak has used up a resource, such as memory or open files, that takes the blame instead of the data.
     failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
-    # Allocation is synchronous, so the batch of an out-of-memory error is exact and worth showing.
+
+    # A GPU's error may stem from an earlier batch. But allocation is synchronous, so for out-of-memory it is this one.
     if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM:
         return failure
     return replace(failure, batch=None, data=None)

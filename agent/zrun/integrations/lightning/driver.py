@@ -196,10 +196,10 @@ class ManagedLoop:
         trainer = self.trainer
         if self._pending_resume is not None or self._started or trainer.ckpt_path is None:
             return original()
-        saved_elsewhere = [trainer.lightning_module]
-        with self._loaded_attributes.watching(
-            partial(find_attributes, trainer, [], saved_elsewhere), self.managed.guard
-        ):
+
+        # The search leaves out `known` objects, because other components save those.
+        search = partial(find_attributes, trainer, loaders=[], known=[trainer.lightning_module])
+        with self._loaded_attributes.watching(search, self.managed.guard):
             return original()
 
     def load_training(self, original: Callable[[], Any]) -> Any:

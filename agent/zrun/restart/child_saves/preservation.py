@@ -41,7 +41,11 @@ class ChildPreserver:
             file = self._unloaded_files.pop(path, None)
             if file is not None and path.is_file():
                 store = Path(env.get(env.RUN_DIR) or self._training.node_dir, kept_files.STORE)
-                places = kept_files.places(store, kept_files.name_in(file.attempt, path, Path.cwd()), path.parent)
-                kept_files.keep(path, places, *kept_files.means_against(in_place=in_place))
+                backup_name = kept_files.name_in(file.attempt, path, Path.cwd())  # such as attempt-1/out/last.pt
+                # The backup goes into the store or, if that fails, into a folder beside the file.
+                destinations = kept_files.places(store, backup_name, beside=path.parent)
+                # A hard link is enough against a deletion or a rename. A write in place needs a copy.
+                backup_methods = kept_files.means_against(in_place=in_place)
+                kept_files.keep(path, destinations, *backup_methods)
         finally:
             self.is_busy = False

@@ -72,7 +72,7 @@ class _Filler:
                 action = self._find(parser, namespace, command_line)
                 # `awaits_read` holds while an earlier attempt's checkpoint may still be loaded.
                 if action is not None and self._may_fill and tracker.resumption.awaits_read:
-                    self._fill(parser, namespace, action, tracker.earlier)
+                    self._fill(parser, namespace, action, saved_files=tracker.earlier)
         return parse_result
 
     def _is_scripts_parser(self, words: list[str]) -> bool:
@@ -99,18 +99,25 @@ class _Filler:
                     handover.option = Option(spelling_of(option), is_set=True)
         return action
 
-    def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved: Iterable[Path]) -> None:
+    def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved_files: Iterable[Path]) -> None:
         """Give the option this attempt's candidate value, or the next one that argparse accepts."""
         if (checkpoint := self._handover.checkpoint_for_option()) is None:
             return
+
+        # The user may have given the option a path to start from, such as another job's checkpoint. Replace that,
+        # unless it is or contains a file that an earlier attempt of this job has saved.
         start = starting_point(action, namespace)
-        if start is not None and any(path.is_relative_to(start) for path in saved):
-            return  # the script finds this job's saves there, or the user has chosen one
+        if start is not None and any(path.is_relative_to(start) for path in saved_files):
+            return
 
         option = spelling_of(action)
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
-        if not candidates or not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
+        if not candidates:
             return
+        # Each rank decides for itself. They agree only if all nodes see the same checkpoint.
+        if not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
+            return
+
         first_index = self._handover.choose(len(candidates))
         for values in candidates[first_index:]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value

@@ -56,7 +56,8 @@ class Changes:
         scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.cost
 
-        reshaped = self._reshaped_paths(scan, dtypes=values is not None)
+        # Except at a save, FSDP2 may expose its parameters in the compute dtype.
+        reshaped = self._reshaped_paths(scan, compare_dtypes=values is not None)
         risks = []
         if reshaped and not self._has_reported_structure:
             self._has_reported_structure = True
@@ -111,22 +112,22 @@ class Changes:
             if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):
                 continue
             # Library layers set and clear derived attributes on their own.
-            library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
-            if not (library_layer and (before is None or entry.fingerprint is None)):
+            is_library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
+            was_set_or_cleared = before is None or entry.fingerprint is None
+            if not (is_library_layer and was_set_or_cleared):
                 changed.append((path, entry))
         return sorted(changed, key=lambda change: change[0])
 
-    def _reshaped_paths(self, scan: Scan, *, dtypes: bool) -> list[str]:
-        """Return the modules, parameters and buffers that a restarted script would build differently.
-
-        `dtypes` must be false between captures, where FSDP2 may expose its parameters in the compute dtype.
-        """
+    def _reshaped_paths(self, scan: Scan, *, compare_dtypes: bool) -> list[str]:
+        """Return the modules, parameters and buffers that a restarted script would build differently."""
         structure = _structure(scan)
         changed = set()
         for path in (self._structure.keys() | structure.keys()) - self._lazy:
             before = self._structure.get(path) or ()
             now = structure.get(path) or ()
-            if before[:1] != now[:1] or (dtypes and before != now):  # a class or a shape, which a dtype may follow
+            # Each is (class,), (shape,) or (shape, dtype). It is empty if the path does not exist.
+            has_other_class_or_shape = before[:1] != now[:1]
+            if has_other_class_or_shape or (compare_dtypes and before != now):
                 changed.add(path)
         # A buffer counts only if it was removed, because a restore can add and resize buffers.
         return sorted(changed | (self._buffers - _buffers(scan)))

@@ -37,15 +37,12 @@ class CheckpointFolder(NamedTuple):
 
 
 def find_candidates(
-    directory: StoragePath, start_from: StoragePath | None, job: str, *, others: bool
+    directory: StoragePath, start_from: StoragePath | None, job: str, *, ignore_other_jobs: bool
 ) -> list[CheckpointFolder]:
-    """List the candidates in both locations, once more if a file is unreadable or missing. Raises OSError.
-
-    With `others`, only this job's checkpoints are taken from `directory`.
-    """
+    """List the candidates in both locations. `ignore_other_jobs` applies only to `directory`. Raises OSError."""
 
     def look() -> list[CheckpointFolder]:
-        candidates = _scan_candidates(directory, job if others else None)
+        candidates = _scan_candidates(directory, only_job=job if ignore_other_jobs else None)
         if start_from is not None:
             for place in _resolve_locations(start_from, directory, job):
                 candidates += _scan_candidates(place)
@@ -87,7 +84,8 @@ def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[C
             checkpoint for checkpoint in scan(folder.parent, tensors=False) if checkpoint.path.name == folder.name
         ]
         if not checkpoints:
-            return [CheckpointFolder(str(folder), "complete", "", None)]
+            # `scan` does not list a folder that the user has renamed, say to `best`. Let the load try it.
+            return [CheckpointFolder(str(folder), state="complete", reason="", job=None)]
     else:
         checkpoints = scan(folder, tensors=False)
 

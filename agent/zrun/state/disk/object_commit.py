@@ -65,6 +65,9 @@ def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]
 
 def abort_uploads(directory: ObjectPath, attempt: int) -> int:
     """Abort the multipart uploads of earlier attempts, which are invisible but use storage. Return their number."""
-    return ObjectStore(directory.scheme).abort_uploads(
-        directory, lambda name: 0 < (parse_prefix(name) or (0, 0))[1] < attempt
-    )
+
+    def is_of_earlier_attempt(name: str) -> bool:
+        _step, writing_attempt = parse_prefix(name) or (0, 0)
+        return 0 < writing_attempt < attempt
+
+    return ObjectStore(directory.scheme).abort_uploads(directory, is_of_earlier_attempt)

@@ -191,7 +191,7 @@ class Restorer:
         commit.recover_replaced(directory)
         drafts.commit_finished(directory, self._job)
         return _Survey(
-            candidates=find_candidates(directory, start_from, self._job, others=others),
+            candidates=find_candidates(directory, start_from, self._job, ignore_other_jobs=others),
             started_fresh=newest_resume_step(claims(directory)) == 0,
             missing=describe_missing(directory, committed, self._job),
         )

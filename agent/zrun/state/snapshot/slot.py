@@ -115,14 +115,14 @@ class Slot:
         return self._buffer is not None and self._buffer.can_pin
 
     def prepare(self, tensors: Sequence[torch.Tensor], *, keep_content: bool) -> None:
-        """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short.
-
-        Growing a slot destroys its seal. So with `keep_content`, a sealed slot that must grow is not mapped until
-        `reserve`. Neither is a small slot.
-        """
-        size = _slot_size(spans_of(tensors)[1])
-        if size <= _PIECE_BYTES or (self._fits(size) and self.is_allocated):
+        """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short."""
+        _, tensor_bytes = spans_of(tensors)
+        size = _slot_size(tensor_bytes)
+        if size <= _PIECE_BYTES:
+            return  # `reserve` sets up a small slot quickly enough
+        if self._fits(size) and self.is_allocated:
             return
+        # A slot with a checksum holds a sealed snapshot. Growing would destroy that, so leave it to `reserve`.
         if keep_content and self._must_grow(size) and read_checksum(self.path):
             return
 
@@ -147,7 +147,8 @@ class Slot:
         """Remove the seal and make room for `tensors`. Raises CheckpointError if memory is short."""
         layout = [(tensor.dtype, tensor.shape) for tensor in tensors]
         spans = self._spans if layout == self._layout else spans_of(tensors)[0]
-        size = _slot_size(aligned(spans[-1][1]) if spans else 0)
+        end_of_last_tensor = aligned(spans[-1][1]) if spans else 0
+        size = _slot_size(end_of_last_tensor)
         try:
             if not self._fits(size):
                 self._check_room(size)

@@ -60,11 +60,18 @@ class _Recorder:
         if not report.has_origin(error):
             report.record_origin(rank, error)
 
+        # A traceback begins at the frame that is handling the exception, and at the instruction that has failed there.
         handler = (trace.tb_frame.f_code, trace.tb_lasti, type(error))
-        if handler not in self._analyzed and rank.reported_error != report.serial_of(error):
-            self._analyzed.add(handler)
-            outcome = unwinding.predict_safely(error, self._main, self._script)
-            if outcome is not Outcome.CAUGHT:
-                report.send(rank, error, final=False)  # the operation may kill this rank too
-            if outcome is Outcome.LEAVES:
-                report.investigate(rank, error)
+        if handler in self._analyzed:
+            return
+        is_reported = rank.reported_error == report.serial_of(error)
+        if is_reported:
+            return
+        self._analyzed.add(handler)
+
+        # Predict from the bytecode whether the script will catch the exception. The outcome may be uncertain.
+        outcome = unwinding.predict_safely(error, self._main, self._script)
+        if outcome is not Outcome.CAUGHT:
+            report.send(rank, error, final=False)  # the operation may kill this rank too
+        if outcome is Outcome.LEAVES:  # it is certain to end the script, so search for a bad sample now
+            report.investigate(rank, error)

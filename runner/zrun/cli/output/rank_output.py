@@ -24,15 +24,19 @@ class LocalRanks:
     """Empty if the job has a single node."""
 
     def find(self, folder: RunFolder, attempt: int) -> list[int]:
-        """Return the global ranks in an attempt, or none if the node has not started it. A script may add some."""
-        first = 0
+        """Return the global numbers of the selected ranks in an attempt, or none if the node has not started it."""
         if self.node:
             try:
-                first = int(folder.first_rank(self.node, attempt).read_text())
+                first_rank = int(folder.first_rank(self.node, attempt).read_text())
             except (OSError, ValueError):
                 return []
-        count = self.per_node if self.node else max([self.per_node - 1, *files.ranks(folder, attempt)]) + 1
-        return [first + local for local in range(count) if not self.only or local in self.only]
+            count = self.per_node
+        else:
+            # On a single node, the script may have started further ranks, which show by their logs.
+            first_rank = 0
+            last_rank = max([self.per_node - 1, *files.ranks(folder, attempt)])
+            count = last_rank + 1
+        return [first_rank + local for local in range(count) if not self.only or local in self.only]
 
 
 class RankLines:
@@ -41,7 +45,7 @@ class RankLines:
     def __init__(self, folder: RunFolder, *, ranks: LocalRanks | None = None) -> None:
         self._folder = folder
         self._attempt = 1
-        self._ranks = ranks or LocalRanks(1, frozenset({0}))
+        self._ranks = ranks or LocalRanks(per_node=1, only=frozenset({0}))
         self._followers: dict[int, FileFollower] = {}
         self._shown_failures: set[tuple[int, int]] = set()
         """The (attempt, rank) of each failure that `tail_failed_ranks` has handled."""

@@ -50,11 +50,14 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
             if row.has_finished:
                 nodes_of_finished_ranks[row.rank] = entry.node
 
-    has_positions = all(
-        rank in standings or rank in nodes_of_finished_ranks or not row.coll_seq for rank, row in heartbeats.items()
-    )
-    if not mismatch and not (has_positions and (nodes_of_finished_ranks or ddp_has_raised)):
-        return []
+    if not mismatch:
+        # `coll_seq` is 0 until a rank's first collective, so such a rank has no standings to wait for.
+        have_all_reported = all(
+            rank in standings or rank in nodes_of_finished_ranks or not row.coll_seq for rank, row in heartbeats.items()
+        )
+        has_explanation = bool(nodes_of_finished_ranks) or ddp_has_raised
+        if not (have_all_reported and has_explanation):
+            return []
 
     reports = [node_report for entry in node_entries if (node_report := entry.job(job)) is not None]
     exit_node = nodes_of_finished_ranks[min(nodes_of_finished_ranks)] if nodes_of_finished_ranks else ""

@@ -51,7 +51,8 @@ class SlownessWatch:
             self._data_wait = DataWaitDetector()
             self._slowdown = SlowdownDetector()
         else:
-            self.spent = self.mean.since(mean_account(earlier[rank] for rank in typical_ranks(accounts)))
+            earlier_mean = mean_account(earlier[rank] for rank in typical_ranks(accounts))
+            self.spent = self.mean.since(earlier_mean)
 
         longest_saver = max(accounts.values(), key=lambda account: account.parts_s[Part.SAVE])
         return [

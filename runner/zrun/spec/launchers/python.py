@@ -13,18 +13,33 @@ _X_OPTIONS: Final = {"faulthandler": "PYTHONFAULTHANDLER", "utf8": "PYTHONUTF8",
 
 
 def translate(translation: Translation) -> None:
-    """Remove the interpreter and its options from the command. Raises Wrong."""
+    """Remove the interpreter and its options from the command. Raises Wrong.
+
+    `python -O train.py` becomes `train.py`, with the job field `env.PYTHONOPTIMIZE` set to 1.
+    """
     python, *words = translation.run
-    # Use the Python that the user's shell would run, unless a wrapper such as `uv run` has become a setup command and
-    # will choose one. A plain `python` that remains stands for the job's default interpreter.
+    _choose_interpreter(translation, python)
+    _translate_options(translation, words)
+
+
+def _choose_interpreter(translation: Translation, python: str) -> None:
+    """Set the job's interpreter from the command's first word, unless that means the default one."""
+    # `follows_path` asks for the Python that the user's shell would run. But a setup command, which a wrapper such as
+    # `uv run` becomes, will choose its own.
     if translation.follows_path and "setup" not in translation.settings and "/" not in python:
         on_path = shutil.which(python, path=translation.environment.get("PATH"))
-        if on_path and Path(on_path).parent != Path(sys.executable).parent:
+        if on_path and Path(on_path).parent != Path(sys.executable).parent:  # it is not in zrun's own environment
             python = on_path
-    if python not in ("python", "python3"):
-        translation.set("python", python, quoted(python))
-        translation.python = str(translation.workdir / python) if "/" in python else python
+    if python in ("python", "python3"):
+        return
 
+    translation.set("python", python, origin=quoted(python))
+    # Later steps of the translation need the interpreter too, with a path that is valid outside the working directory.
+    translation.python = str(translation.workdir / python) if "/" in python else python
+
+
+def _translate_options(translation: Translation, words: list[str]) -> None:
+    """Consume the interpreter's options at the front of `words`, and make the rest the job's program."""
     flags = ""
     warnings = []
     module = False

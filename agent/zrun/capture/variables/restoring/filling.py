@@ -144,8 +144,8 @@ class Filler:
         path = graph.child_path(node, name, is_member=field == "members")
         if type(name) is not str or path in self.overrides.changed_by_training:
             return value
-        if _is_gone(value, current):
-            # The graph itself is changed, so that later passes and the comparison accept the new path too.
+        if _is_stale_file_path(value, current):
+            # Keep the new file path. Mark it in the node, so that later passes and checks accept it too.
             node[field][place] = graph.LEFT
             return current
         self.overrides.entries.append((node, path))
@@ -160,7 +160,7 @@ def are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
     )
 
 
-def _is_gone(saved: Any, current: Any) -> bool:
+def _is_stale_file_path(saved: Any, current: Any) -> bool:
     """Whether both are paths, and only the new one exists, as with a temporary folder on another machine."""
     are_paths = type(saved) is type(current) and isinstance(saved, (str, Path)) and "/" in str(saved)
     return are_paths and os.path.exists(current) and not os.path.exists(saved)  # noqa: PTH110 - these never raise

@@ -155,15 +155,22 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         skip_batches=options.get("skip-batches"),
         say=console.say,
     )
+    return _run_job(form, replace(request, spec=spec), command)
 
-    # The observer learns which run directory the launch has chosen.
-    observer = RunObserver()
+
+def _run_job(form: Form, request: torchrun_form.Request, command: Command) -> int:
+    """Start the job, or this node's part of it, and return the exit status once it has ended."""
+    observer = RunObserver()  # learns which run directory the launch has chosen
+    # In a job with several nodes, this reserves a name for ours. Otherwise `node` is None.
     with torchrun_form.claim_node(request) as node:
-        job_code = torchrun_form.start(
-            replace(request, spec=spec), in_front.leave_resume_to_launches(command), node, observer
-        )
-    # `node` is None for a single-node job. If such a job has done nothing but launch, its run is removed.
-    status = in_front.finish_host(observer.folder, job_code) if node is None else job_code
+        # If the command only starts launchers, --resume is meant for their jobs, and is dropped from this one.
+        command = in_front.leave_resume_to_launches(command)
+        job_code = torchrun_form.start(request, command, node, observer)
+
+    status = job_code
+    if node is None:
+        # If the job has only started launchers, this removes its run, and returns the command's own status.
+        status = in_front.finish_host(observer.folder, job_code)
     # Die of SIGINT as the command would have, so that a shell loop around it ends too.
     if form is Form.COMMAND and job_code == status == Exit.INTERRUPTED:
         in_front.die_of_interrupt()

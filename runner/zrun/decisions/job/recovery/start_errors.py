@@ -35,11 +35,15 @@ def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, v
     if verdict.fault is FaultClass.SETUP:
         return "not retried: setup failed, and the same commands would fail again"
     failure = verdict.failure
-    if _never_began(job, attempt) or (failure is not None and _failed_while_loading(job, attempt, failure)):
-        if failure is not None and _is_script_error(failure):
-            return f"not retried: {short_type(failure)} before the first step indicates an error in the script"
-        if failure is not None and _raised_by_all(job, attempt, incident, failure):
-            return "not retried: every rank failed in the same way before the first step, which points to a bug"
+    if failure is None:
+        return ""
+    if not (_never_began(job, attempt) or _failed_while_loading(job, attempt, failure)):
+        return ""
+
+    if _is_script_error(failure):
+        return f"not retried: {short_type(failure)} before the first step indicates an error in the script"
+    if _raised_by_all(job, attempt, incident, failure):
+        return "not retried: every rank failed in the same way before the first step, which points to a bug"
     return ""
 
 
@@ -57,9 +61,13 @@ def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) ->
 
     Other errors do not qualify, because a script without steps may have been working for hours.
     """
-    earlier_ran = any(other.started_at is not None for other in job.attempts if other is not attempt)
-    if job.policy < Policy.V3 or job.best_step or attempt.completed or attempt.first_step or earlier_ran:
+    if job.policy < Policy.V3:  # the journal of an older job must replay without this rule
         return False
+    has_stepped = job.best_step or attempt.completed or attempt.first_step
+    has_earlier_start = any(other.started_at is not None for other in job.attempts if other is not attempt)
+    if has_stepped or has_earlier_start:
+        return False
+
     bad_arguments = failure.exit_code == _USAGE_EXIT and any(": error: " in line for line in failure.last_lines)
     return _is_script_error(failure) or raised_by_import(failure.traceback) or bad_arguments
 
@@ -81,14 +89,22 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
 
+    # `weigh` tells a cause from a secondary failure, such as a lost connection. Only failures of the same weight count.
+    alike = [other for other in incident.failures if weigh(other) is weigh(failure)]
+    failed_ranks = {other.rank for other in alike if _signature(other) == _signature(failure)}
+    world_size = _count_ranks(job, attempt)
+    return world_size is not None and len(failed_ranks) >= world_size
+
+
+def _count_ranks(job: Job, attempt: AttemptRecord) -> int | None:
+    """Return the attempt's number of ranks, or None if that is not known yet."""
+    reported = attempt.world  # None until every node has reported its ranks
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    world = attempt.world
-    if isinstance(nproc, int):
-        world = sum(assignment.nproc or nproc for assignment in attempt.assignments)
-    alike = [other for other in incident.failures if weigh(other) is weigh(failure)]  # excludes secondary failures
-    ranks = {other.rank for other in alike if _end_of(other) == _end_of(failure)}
-    return world is not None and len(ranks) >= max(world, attempt.world or 0)  # a script may add ranks
+    if not isinstance(nproc, int):  # with a word such as "auto", only the nodes know the number
+        return reported
+    planned = sum(assignment.nproc or nproc for assignment in attempt.assignments)
+    return max(planned, reported or 0)  # the script may have started further ranks
 
 
-def _end_of(failure: Failure) -> tuple[str | None, str | None, int | None]:
+def _signature(failure: Failure) -> tuple[str | None, str | None, int | None]:
     return failure.exception, failure.where, failure.exit_code
