@@ -1,4 +1,4 @@
-"""The error by which any part of this package declines a loop, and its record in the ledger.
+"""The error that says why zrun cannot save or resume a plain loop, and its record in the ledger.
 
 The *ledger* is the job's record of the script's saves and files, which later attempts read. A value is named by its
 *path* from a variable, such as `main.trainer.history[loss]`.
@@ -14,11 +14,12 @@ from zrun.restart.script_saves import hooks
 from zrun.watch.rank.context import RankContext
 
 REFUSED: Final = "loop-refused"
-"""A ledger event: the loop's states of earlier attempts must not be restored. If it is `lasting`, none may be."""
+"""The ledger's event for a RefusalError."""
 _LONG_PATH: Final = 60
 _UNNAMED_ENDS: Final = re.compile(r"^\(\w+\)\.|(\.\([^()]*\)|\[(?![^\W\d]\w*\])[^\[\]]*\])+$")
 """What `checkpoint.transient` cannot name: a scope such as `(loaders)`, and last items that have only a position."""
 _NOT_IN_SETTING: Final = re.compile(r"[^\w.\[\]]+")
+"""Matches the characters that a suggested setting replaces with the wildcard `*`."""
 _DOT: Final = re.compile(r"\.(?![^\[]*\])")
 """Matches a dot that is not part of a key in brackets."""
 
@@ -26,7 +27,8 @@ _DOT: Final = re.compile(r"\.(?![^\[]*\])")
 class RefusalError(CheckpointError):
     """The loop cannot be resumed exactly. The message names the variable or the line.
 
-    Unless it is `lasting`, only the existing states are unusable, and the loop may be captured again.
+    After a `lasting` refusal, the job restores no state of this loop again. After any other, only the states that were
+    saved so far are unusable.
     """
 
     def __init__(self, reason: str, *, lasting: bool = True) -> None:
@@ -36,8 +38,12 @@ class RefusalError(CheckpointError):
 
 
 def refuse_value(path: str, problem: str) -> RefusalError:
-    """Return the refusal of the value at `path`, with the setting that exempts it."""
-    if path.rpartition(".")[2].startswith("_"):  # the user cannot tell whether the training needs a private attribute
+    """Return the refusal of the value at `path`, with advice on how to leave that value out of the state.
+
+    For the path `main.readers[3]`, the advice is `--set checkpoint.transient=main.readers`.
+    """
+    # A private attribute gets no advice, because the user cannot tell whether the training needs it.
+    if path.rpartition(".")[2].startswith("_"):
         return RefusalError(f"{_shorten(path)} {problem}")
 
     name = _NOT_IN_SETTING.sub("*", _UNNAMED_ENDS.sub("", path))
@@ -54,10 +60,10 @@ def _shorten(path: str) -> str:
 def record(refusal: RefusalError) -> None:
     """Write the refusal to the ledger, for later attempts."""
     if (tracker := hooks.installed()) is not None:
-        with tracker.paused():
+        with tracker.paused():  # it follows the script's file operations, and this write is zrun's own
             tracker.ledger.append(REFUSED, reason=refusal.reason, lasting=refusal.lasting)
 
 
 def report(rank: RankContext, what: str, refusal: RefusalError) -> None:
     """Tell the user. Raises ResumeRiskError under `checkpoint.strict`."""
-    rank.report_risk(LOOP_NOT_CAPTURED, f"{what}: {refusal.reason}", "")
+    rank.report_risk(LOOP_NOT_CAPTURED, f"{what}: {refusal.reason}", "")  # no hint: the reason has the advice

@@ -55,11 +55,12 @@ class BadSamples:
     def _is_active(self) -> bool:
         if self._training.source is StepSource.SESSION:
             self.guard.disabled = True  # a Session stays in charge for good, so later reads need not ask
-        return not (self._rank.child or self.guard.disabled)
+        return not (self._rank.child or self.guard.disabled)  # `child` is set in a fork of the rank
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
         """Observe `DataLoader.__init__`, which runs at the `yield`, and register the new loader."""
         _result, error = yield
+        # The loaders are kept in a set, which needs them to be hashable.
         if error is None and self._is_active() and type(loader).__hash__ is not None:
             self._roles.add_loader(loader)
 
@@ -81,25 +82,27 @@ class BadSamples:
         """Return the indices of a batch, with a substitute for each one that is among the `bad` samples."""
         evidence = record.parts[PassEvidence]
         dataset = iterator._dataset
-        numbers = samples.as_numbers(indices)
-        quarantined = [bad.get(innermost_index(dataset, number)) for number in numbers]
+        batch = samples.as_numbers(indices)  # a list of ints, even if the sampler gives single indices
+        # For each position in the batch: its entry in the quarantine, or None if the sample is good.
+        quarantined = [bad.get(innermost_index(dataset, index)) for index in batch]
         if not any(quarantined) or self._roles.role_of(record, evidence) is LoaderRole.EVALUATION:
             return indices
 
         good_positions = [position for position, sample in enumerate(quarantined) if sample is None]
-        new_numbers = list(numbers)
+        new_batch = list(batch)
         for position, sample in enumerate(quarantined):
             if sample is None:
                 continue
             if good_positions:
                 # Prefer the nearest good sample before the bad one: it had been read when the bad one raised.
                 earlier_positions = [good_position for good_position in good_positions if good_position < position]
-                new_numbers[position] = numbers[max(earlier_positions, default=good_positions[-1])]
+                new_batch[position] = batch[max(earlier_positions, default=good_positions[-1])]
             else:
-                new_numbers[position] = _choose_spare(dataset, numbers[position], sample, bad)
-            evidence.substitutes.add(new_numbers[position])
-            samples.replaced.add(str(numbers[position]))
-        return new_numbers if samples.is_batch(indices) else new_numbers[0]
+                new_batch[position] = _choose_spare(dataset, batch[position], sample, bad)
+            evidence.substitutes.add(new_batch[position])
+            # Tell the verification of resumes that a step with this sample rightly differs from the earlier attempt's.
+            samples.replaced.add(str(batch[position]))
+        return new_batch if samples.is_batch(indices) else new_batch[0]
 
     # Reporting
 
@@ -107,6 +110,8 @@ class BadSamples:
         """Collect the evidence of what the loader is for, and report a sample that raises."""
         if not self._is_active():
             return
+
+        # `rounds` sees whether the script trains between reads, and so learns which loaders it trains on.
         self._roles.rounds.before_read(record)
         _, error = yield
         evidence = record.parts.get(PassEvidence)
@@ -116,19 +121,16 @@ class BadSamples:
         elif isinstance(error, Exception) and _may_be_from_sample(error):
             self._report(iterator, record, evidence, error)
 
-        # Remember a training sample that could be read, as the spare for a batch that has no other.
+        # Remember a training sample that could be read, as the spare. Each pass renews it at its first read.
         if error is not None or evidence is None:
             return
         if evidence.reads <= 1 or evidence.source not in self._spares:
-            numbers = samples.as_numbers(record.indices)
-            if numbers and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
-                self._spares[evidence.source] = numbers[0]
+            batch = samples.as_numbers(record.indices)
+            if batch and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
+                self._spares[evidence.source] = batch[0]
 
     def _report(self, iterator: Any, record: PassRecord, evidence: PassEvidence, error: Exception) -> None:
-        """Attach a description of the bad sample to the error, if its index is known.
-
-        This is repeated if the error ends the script, because the index may have been found only by then.
-        """
+        """Attach a description of the bad sample to the error, if its index is known."""
         role = self._roles.role_of(record, evidence)
         if role is LoaderRole.EVALUATION:
             return
@@ -139,14 +141,16 @@ class BadSamples:
             if (index := samples.index_of(raised)) is not None:
                 samples.attach_read(raised, describe(index, batch, is_fatal=is_fatal))
 
+        # The script may still catch the error. If it does not, `postpone` has `attach` called again, now as fatal. The
+        # sample's index may have been found only by then.
         attach(error, is_fatal=False)
         samples.postpone(error, attach)
 
     def prepare_for_dead_worker(self, iterator: Any, record: PassRecord) -> DescribeRead | None:
         """Return a function that describes the sample on which a loader's worker has died, or None in an evaluation.
 
-        The rank may be doing something else at that moment. So the earlier use of the pass counts before its present
-        role.
+        A worker may die while the rank does something else, such as an evaluation, which would mislead `role_of`. So a
+        pass that has been trained on counts as training.
         """
         evidence = record.parts.get(PassEvidence)
         if evidence is None or not self._is_active():
@@ -165,7 +169,8 @@ class BadSamples:
         may_start_training = self._roles.may_start_training(iterator, record, evidence)
 
         def describe(index: int, batch: list[int], *, is_fatal: bool = True) -> FailedRead:
-            # A pass that may be the training's first counts as such if its error ends the script.
+            # Before the first step, no loader is known to be for training. If the error ends the script anyway, assume
+            # so of the only loader that its optimizer can be meant for.
             is_training = role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer())
             return FailedRead(
                 source=evidence.source,
@@ -185,7 +190,10 @@ def _may_be_from_sample(error: Exception) -> bool:
 
 
 def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:
-    """Without a usable spare, take a sample far away, because damaged files are often neighbours."""
+    """Return the substitute for the bad sample at `index`: its spare, or the next sample after that which is not `bad`.
+
+    Without a spare, the search begins half a dataset away, because damaged files are often neighbours.
+    """
     if sample.spare is not None and not hasattr(dataset, "__len__"):
         return sample.spare
     length = len(dataset)

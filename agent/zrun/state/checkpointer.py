@@ -79,13 +79,16 @@ class Checkpointer:
     ) -> None:
         """Open the channels used for checkpointing.
 
-        `on_end` is called in the background with the outcome of each save, unless a dead peer ended it. `committed` is
-        the newest step that this job is known to have saved here. `aborted` returns whether zrun has aborted a
-        communicator. `finite_loss` returns whether this rank's newest loss is finite, if it has one. `on_misfit` gets
-        the reasons why a restarted script could not load a captured state.
+        These arguments need explaining:
 
-        With `fresh`, the restore ignores snapshots and other runs' checkpoints. `allow_changed` names the mismatches
-        with a checkpoint that the user accepts.
+            fresh           The restore ignores snapshots and other runs' checkpoints.
+            allow_changed   The mismatches with a checkpoint that the user accepts.
+            on_end          Gets the outcome of each save, in the background, unless a dead peer has ended the save.
+            committed       The newest step that this job is known to have saved here.
+            on_divergence   Gets the tensors that should be equal on several ranks, and are not.
+            on_misfit       Gets the reasons why a restarted script could not load the state that is being saved.
+            aborted         Returns whether zrun has aborted a communicator.
+            finite_loss     Returns whether this rank's newest loss is finite, or None if it has none.
         """
         self.directory = directory
         self.attempt = attempt
@@ -110,7 +113,7 @@ class Checkpointer:
         self.frozen: FrozenTensors | None = None
         """Set by `track_frozen`, on all ranks or on none."""
         self._measured_replicas: Comparison | None = None
-        """The comparison of the ranks' shards at which the state was last measured. Another layout gives a new one."""
+        """Which ranks held equal shards when `capture` last measured the state's size."""
         self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
@@ -159,7 +162,10 @@ class Checkpointer:
     # The start of an attempt
 
     def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
-        """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore."""
+        """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore.
+
+        With `may_store`, frozen tensors that the base model's files lack are written once, to a store in the directory.
+        """
         self.untrack_frozen()
         # Take the maximum over all ranks, so that they decide alike. One rank's refusal to store counts for all.
         size, refused = self._consensus.largest([frozen_bytes(train_state), not may_store])
@@ -198,6 +204,7 @@ class Checkpointer:
             snapshots = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered)
             if (progress := snapshots.preview(self.directory)) is not None:
                 return progress
+
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
 
@@ -267,9 +274,10 @@ class Checkpointer:
             token = housekeeping.claim(self.directory, self._job, self.attempt, resumed_step, self._warn)
             return [token.attempt, token.device, token.by]
 
-        attempt, device, by = self._run_on_rank_zero(act)
+        # Every rank rebuilds rank 0's token, from the attempt, the file system's id and the claim's random id.
+        attempt, device, claim_id = self._run_on_rank_zero(act)
         self.attempt = attempt
-        self._claim = FencingToken(self._job, attempt, resumed_step, device, by=by)
+        self._claim = FencingToken(self._job, attempt, resumed_step, device, by=claim_id)
 
     def take_over(self, previous: "Checkpointer") -> None:
         """Replace a checkpointer of this process. An attempt can claim the directory only once."""
@@ -307,6 +315,7 @@ class Checkpointer:
         If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
+        # `state.replicas` stays the same object until the ranks' shards change in layout or in which of them are equal.
         if state.replicas is not self._measured_replicas:
             self._measured_replicas = state.replicas
             world_size = self._consensus.world_size
@@ -333,7 +342,9 @@ class Checkpointer:
         All ranks must call this, with no save in flight. Raises CheckpointError on every rank if the state of any rank
         cannot be saved. Without memory for a copy, the call blocks until the checkpoint is written.
 
-        If a snapshot has captured this step, all ranks pass its `state`. A rank that also passes its `copy` makes none.
+        If a snapshot has just captured this step, all ranks pass its `state`. A rank may also pass the snapshot's
+        `copy` in host memory, and then need not copy again. `plan` says whether frozen tensors may be omitted.
+
         The write is held back for `hold_s`, until `start_writing`, or until this rank waits for it, whichever is first.
         """
         started = time.monotonic()
@@ -380,7 +391,8 @@ class Checkpointer:
     ) -> None:
         """Write and commit in the background. Any exception is stored for `settle`."""
         self._may_write.wait(hold_s)
-        # The save's duration includes the time for which `request` blocked, but not the hold.
+        # The save's duration includes the copy in `request` (`blocked_s`), but not the hold. So backdate its start: a
+        # copy of 2 s, a hold of 5 s and a write of 10 s make a save of 12 s.
         started = time.monotonic() - flight.blocked_s
         try:
             finite_loss, flight.is_blocking = self._share_conditions(identity, staged)
@@ -389,7 +401,7 @@ class Checkpointer:
                 path, size = self._saver.commit(staged, identity, claim)
             finally:
                 flight.write_s = time.monotonic() - started - flight.blocked_s
-            if staged.live:
+            if staged.live:  # there was no copy, so training has waited for the write too
                 flight.blocked_s = time.monotonic() - started
 
             self._saver.doing = "is pruning old checkpoints"
@@ -399,6 +411,7 @@ class Checkpointer:
             flight.error = error
 
         self._saver.doing = ""
+        # Any other error, such as that of a collective with a dead peer, is only raised by `settle`.
         if flight.error is None or isinstance(flight.error, CheckpointError):
             self._on_end(flight)
 

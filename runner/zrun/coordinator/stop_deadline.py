@@ -45,13 +45,17 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
         return
 
     step = max(row.step for row in rows)
+    # The save is expected one step after the one in which the stop was first seen. Later calls keep that estimate.
     stop_step = watch.stop_steps.setdefault(state.attempt, step + 1)
+
+    # Put the judgement off to a later call if a save may be under way already, or if no snapshot could replace it.
     may_be_saving = any(row.phase not in {Phase.STEP, Phase.EVAL} for row in rows)
     if may_be_saving or not _has_unsaved_snapshot(state, reports):
         return
     watch.judged_deadline = deadline
 
     now = cluster.clock.now()
+    # The newest checkpoint tells how long a save takes. Writing a snapshot out needs no copy, which was `blocked_s`.
     checkpoint = state.newest_checkpoint
     times = SaveTimes(
         step_s=_step_s(state.current, rows, now),
@@ -66,6 +70,7 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
 
 
 def _has_unsaved_snapshot(state: Job, reports: Sequence[JobReport]) -> bool:
+    """Whether every node has a snapshot that is newer than the newest checkpoint."""
     snapshot_step = min((report.memory.step if report.memory else 0 for report in reports), default=0)
     checkpoint = state.newest_checkpoint
     return snapshot_step > (checkpoint.step if checkpoint else 0)

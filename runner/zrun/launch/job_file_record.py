@@ -1,4 +1,4 @@
-"""job-file.json: what the last launch of a run has added to its job file. A sweep's members differ in that.
+"""Reads and writes job-file.json, which records the arguments and variables with which a job file was last launched.
 
 `zrun launch job.yaml -- --lr 0.1` and `zrun launch job.yaml -- --lr 0.2` use one file, but must not continue each
 other's runs. job_file.py compares these records to keep them apart. The additions are kept as an Identity, whose
@@ -25,18 +25,20 @@ from zrun.spec.syntax.variables import REFERENCE
 
 _FILE: Final = "job-file.json"
 _TRAINING_FIELDS: Final = ("run", "seed", "workdir", "env", "checkpoint.dir")
-"""With `--set`, these select a training. The other fields say how zrun runs it."""
+"""A `--set` of one of these fields makes it another training. The other fields only say how zrun runs it."""
 _OF_THE_INSTALLATION: Final = frozenset({"PYTHONPATH", "LD_LIBRARY_PATH"})
+"""These say where software is installed. They are left out of `referenced`, since they do not tell trainings apart."""
 
 
 class JobFileRecord(msgspec.Struct, frozen=True):
     """What a launch has added to its job file. It is stored with digests, because values may be secret.
 
     Attributes:
-        identity: The words after `--`, some of `--set`, and the variables of the shell and the command line.
-        passed: The variables that the command line sets.
-        referenced: The variables that the file expands.
-        inserted: The positions in `run` of the words that the file does not spell out.
+        identity: The words after `--`, each `--set` of a training field, and the environment variables.
+        passed: The names of the variables that the command line sets, such as LR for `-e LR=0.1`.
+        referenced: The names of the variables that the file expands, such as LR for `run: train.py --lr $LR`.
+        inserted: The positions in `run` of the words that are not in the file's text, like that value of LR. If such a
+            word differs at the next launch, that is no sign that the file was edited.
 
     """
 
@@ -49,26 +51,33 @@ class JobFileRecord(msgspec.Struct, frozen=True):
     def of(
         cls, spec: JobSpec, text: str, arguments: Sequence[str], overrides: Sequence[str], variables: Sequence[str]
     ) -> "JobFileRecord":
-        """Describe the launch of the job file `text`. `variables` names those of `-e` and `--env-file`."""
+        """Describe a launch of the job file whose content is `text`, and which was loaded as `spec`.
+
+        `arguments` are the words after `--`, and `overrides` the values of `--set`. `variables` has the names that `-e`
+        and `--env-file` set.
+        """
         words = list(arguments)
-        names = set(variables)
+        passed_names = set(variables)
         for override in sorted(overrides):
             path = override.partition("=")[0].strip()
             if path.startswith("env."):
-                names.add(path.removeprefix("env."))
+                passed_names.add(path.removeprefix("env."))
             elif path in _TRAINING_FIELDS:
                 words.append(override)
 
         secrets = env.select(spec.secret_names)
-        passed = {name: value for name, value in spec.env.items() if name in names}
+        passed = {name: value for name, value in spec.env.items() if name in passed_names}
+        # The Reader puts words and variables into the form in which an Identity compares them.
         reader = Reader(Path(spec.workdir), env.snapshot(), time.time())
         identity = Identity(
-            settings="",
+            settings="",  # the job file's own fields are no part of this record
             words=reader.words([hide(word, secrets) for word in words], by_command=False),
             variables=read_variables(reader, spec, env.snapshot() | passed),
         )
 
+        # A reference is `$NAME` (plain) or `${NAME}` (braced).
         referenced = frozenset(reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
+        # Of a word like `--lr=0.1`, only the value is looked for in the text.
         inserted = frozenset(position for position, word in enumerate(spec.run) if word.rpartition("=")[2] not in text)
         return cls(identity, frozenset(passed), referenced - _OF_THE_INSTALLATION, inserted)
 

@@ -56,7 +56,7 @@ def with_links(inputs: Plan, measurement: benchmarks.Measurement, origins: dict[
 
 
 def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: dict[str, str]) -> dict[str, Any]:
-    """Compute the plan as JSON, using statistics from this user's past runs."""
+    """Compute the plan as JSON, using statistics from this user's past runs. `every_s` is the checkpoint interval."""
     verdicts = (RunFolder(entry.folder).verdict for entry in registry.known())
     plan = build_plan(resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s))
     plan["origins"] |= origins

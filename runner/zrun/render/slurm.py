@@ -40,7 +40,7 @@ VARIABLES: Final = {
     "SBATCH_MEM_PER_CPU": "--mem-per-cpu",
     "SBATCH_MEM_PER_NODE": "--mem",
 }
-"""sbatch's environment variables that affect the script. `zrun launch` reads them in place of options after `--`."""
+"""The environment variables that sbatch takes as options, and that affect the script. `zrun launch` reads them too."""
 _DIRECTIVE_WIDTH: Final = 38
 """The width to which a directive is padded before its comment."""
 _CONTAINER_OPTIONS: Final = ("--container", "--no-container")
@@ -151,7 +151,8 @@ def _agent_options(request: RenderRequest, flags: dict[str, str | None], hints: 
         container.setdefault("--container-image", _enroot_name(request.spec.image))
     if "--container-image" in container:
         mounts = container.setdefault("--container-mounts", ",".join(f"{path}:{path}" for path in _folders(request)))
-        targets = [mount.split(":")[:2][-1] for mount in (mounts or "").split(",")]  # SOURCE[:TARGET[:FLAGS]]
+        # A mount is SOURCE[:TARGET[:FLAGS]]. Without a target, it appears at its source's path.
+        targets = [mount.split(":")[:2][-1] for mount in (mounts or "").split(",")]
         hints += (
             f"the container has no mount at {path}, {purpose}: pass `-- --container-mounts={mounts},{path}:{path}`"
             for path, purpose in unmounted_checkpoints(request.spec, targets)
@@ -178,14 +179,14 @@ def _folders(request: RenderRequest) -> list[Path]:
     """Return the outermost of the directories that a container needs: the job file's, the script's and the runs'."""
     runs = (Path(value) for option, value in pairwise(request.again) if option == "--run-dir")
     needed = {request.file.parent, Path(request.spec.workdir), *runs}
-    needed = {path for path in needed if path.is_absolute() and path.name}
+    needed = {path for path in needed if path.is_absolute() and path.name}  # `/` has no name, and is never mounted
     return sorted(path for path in needed if needed.isdisjoint(path.parents))
 
 
 def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -> Iterator[tuple[str, str | None, str]]:
     """Yield (option, value, comment) for each directive that the user has not overridden."""
     spares = spec.placement.spares
-    need = spec.resources
+    resources = spec.resources
     lead_s = spec.preempt.grace_s + MARGIN_S
     nodes = str(spec.nodes_max + spares)
     if spec.nodes_min < spec.nodes_max and not spec.placement.hosts:
@@ -195,24 +196,24 @@ def _directives(spec: JobSpec, flags: dict[str, str | None], *, no_kill: bool) -
         ("--job-name", spec.name, ""),
         ("--nodes", nodes, f"including {spares} to spare" if spares else ""),
     ]
-    if "-" not in nodes:  # with this option, Slurm allocates only the minimum of a range
+    if "-" not in nodes:  # for a range of nodes, `--ntasks-per-node` would make Slurm allocate only the minimum
         directives.append(("--ntasks-per-node", "1", "an agent, which starts the ranks"))
     directives += [(option, ",".join(names), "") for option, names in _hosts_by_option(spec).items() if names]
 
     if takes_whole_nodes := _takes_whole_nodes(spec, flags):
         directives.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
-    if need.cpus and "--cpus-per-gpu" not in flags:
-        directives.append(("--cpus-per-task", str(need.cpus), ""))
+    if resources.cpus and "--cpus-per-gpu" not in flags:
+        directives.append(("--cpus-per-task", str(resources.cpus), ""))
     elif not takes_whole_nodes and not flags.keys() & _CPU_OPTIONS:
         ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else _gpus_per_node(spec, flags)
         directives.append(("--mincpus", str(ranks), "one per rank, unless the partition gives more"))
 
     other_memory_flags = flags.keys() & {"--mem-per-cpu", "--mem-per-gpu"}  # sbatch takes only one of the three
-    if (need.memory_bytes or takes_whole_nodes) and not other_memory_flags:
-        memory = f"{math.ceil(need.memory_bytes / 2**20)}M" if need.memory_bytes else "0"
-        directives.append(("--mem", memory, "" if need.memory_bytes else "all"))
-    if need.gpus:
-        directives.append(("--gpus-per-node", str(need.gpus), ""))
+    if (resources.memory_bytes or takes_whole_nodes) and not other_memory_flags:
+        memory = f"{math.ceil(resources.memory_bytes / 2**20)}M" if resources.memory_bytes else "0"
+        directives.append(("--mem", memory, "" if resources.memory_bytes else "all"))
+    if resources.gpus:
+        directives.append(("--gpus-per-node", str(resources.gpus), ""))
 
     directives += [
         ("--output", f"{spec.name}-%j.log", ""),

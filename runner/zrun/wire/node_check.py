@@ -14,17 +14,18 @@ STAGES: Final[tuple[CheckStage, ...]] = get_args(CheckStage)
 
 
 class PairCheck(msgspec.Struct, frozen=True):
-    """Asks a node to compute and then all-reduce with a partner. `addresses` has the store's host first."""
+    """Asks a node to compute and then all-reduce with a partner. The first of `addresses` hosts their TCPStore."""
 
     addresses: tuple[str, str]
     timeout_s: float
     port: int = 0
-    """The partner's store. If 0, this node hosts the store and reports its port before the outcome."""
+    """The port of the partner's store. If 0, this node hosts the store and reports its port before the outcome."""
     gpus: int = 0
     """Run one process on each of this many GPUs, or one on the CPU."""
     job: str = ""
     """Use this job's interpreter and environment."""
     devices: tuple[int, ...] | None = None
+    """If set, only these GPUs are visible to the check."""
     report_reducing: bool = False
     """Also reply when all of the node's processes have entered the all-reduce."""
 

@@ -60,6 +60,7 @@ def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
 
 
 def _without_data(failure: Failure) -> Failure:
+    """Remove the fields that blame a batch, a sample or the storage from which they were read."""
     return replace(failure, batch=None, sample=None, failed_read=None, outage=None)
 
 
@@ -73,6 +74,7 @@ def _has_filled_shm(failure: Failure, size: int) -> bool:
 
 
 def _is_shm_full(failure: Failure) -> bool:
+    """Whether /dev/shm was among the file systems that were found full at the failure."""
     return any(disk.startswith("/dev/shm ") for disk in failure.full_disks)  # noqa: S108
 
 
@@ -88,12 +90,13 @@ def _lacks(resource: Resource, failure: Failure) -> bool:
 
 
 def _explains(growth: Growth, failure: Failure) -> bool:
-    """Whether this growth can have caused the failure."""
-    if failure.kind in {FailureKind.PREEMPTED, FailureKind.EARLY}:
+    """Whether this growth can have caused the failure. It is `exhausted` if it has reached its limit."""
+    if failure.kind in {FailureKind.PREEMPTED, FailureKind.EARLY}:  # EARLY is an exit with code 0
         return False
     if growth.exhausted and growth.resource in _DISGUISED:
         return True
-    # The next two signs count only if zrun did not end the rank itself.
+
+    # The remaining checks look at how the rank died, which says nothing if zrun has ended it, as after a hang.
     if failure.kind is FailureKind.ENDED_BY_US:
         return False
     if growth.exhausted and growth.resource is Resource.HOST_MEMORY and _KILLED.search(_text_of(failure)):

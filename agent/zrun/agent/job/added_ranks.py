@@ -3,15 +3,9 @@
 Each announces itself with the event JOINED, gets a log and channels for its output, and stays the script's child. There
 are three kinds:
 
-    the process                                       its event lacks    it is judged
-    a child that runs the whole script (Lightning)    `rendezvous`       like one of torchrun's ranks
-    a child in a process group, as from mp.spawn      nothing            as a *member* of that group
-    the script itself, as rank 0 of such a group      `path`             as a member too
-
-`rendezvous` identifies the group, and `path` names the child's new heartbeat block.
-
-A script may end its members on purpose through a subprocess, as in `os.system("sleep 5; pkill -f worker")`. That is no
-fault, so `follow_commands` reports for how long such a subprocess, here called a *command*, runs.
+- A child that runs the whole script, as Lightning starts it. It is treated like one of torchrun's ranks.
+- A child that joins a process group, as from mp.spawn. It is called a *member* of that group.
+- The script itself, as rank 0 of such a group. It is a member too.
 """
 
 import signal
@@ -35,18 +29,19 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
     state = job.machine.state
     if job.shim is None or state.doing not in ACTIVE_STATES or state.record.killing:
         return
+
     rank = event["index"]
     size = event["size"]
     pid = event["pid"]
-    rendezvous = event["rendezvous"]
-    is_script_itself = "path" not in event
+    rendezvous = event["rendezvous"]  # identifies a member's group; None for a child that runs the whole script
+    is_script_itself = "path" not in event  # only a child has a new heartbeat block, which is at that path
     group = None if rendezvous is None else state.record.group_number(rendezvous, size, rank)
 
     job.log.info("adding a rank", attempt=attempt.paths.attempt, rank=rank, pid=pid)
     try:
         attempt.add_rank(group, rank, size, event.get("path"))
     except (OSError, ValueError) as error:
-        if group is None:  # rank 0 cannot save or stop without it
+        if group is None:  # it is a full rank of the job, without which rank 0 cannot save or stop
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, str(error))))
         else:
             job.warn(f"rank {rank}, which the script has started, is not watched: {error}")
@@ -54,7 +49,7 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
     if group is not None:
         job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script_itself))
-    # The file tells the script's processes that a group is complete, so that they report the commands they start.
+    # Once a group is complete (`spawned`), this file has the script report its subprocesses, for `follow_commands`.
     if state.record.spawned is not None:
         with suppress(OSError):  # the shim reports a full disk
             spawned_group_path(attempt.paths.spool_dir).touch()
@@ -63,10 +58,7 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
 
 def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
-    """Answer the shim's report of a member's exit.
-
-    The status is taken only for the script's own children, because zrun may not see the signals of another parent.
-    """
+    """Answer the shim's report of a member's exit."""
     # The script runs as rank 0, and its members' events arrive among its own.
     job.read_events(0)  # first: no exit may be seen before the events that precede it
     record = job.machine.state.record
@@ -76,7 +68,8 @@ def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
     if message["parent"] == record.worker(0).pid:
         _report_exit(job, attempt, child, message["exit_code"], message["signal"], message["at"])
     else:
-        # Only the time is reported, without an exit code or a signal.
+        # Its parent is not the script, and may have killed it on purpose without zrun seeing that. The status could
+        # then look like a fault, so only the time is reported.
         _report_exit(job, attempt, child, None, None, message["at"])
 
 
@@ -95,7 +88,9 @@ def report_reaped(job: Job, attempt: Attempt, event: RankEvent) -> None:
 def _report_exit(
     job: Job, attempt: Attempt, child: WorkerRecord | None, code: int | None, signal_name: str | None, at: float
 ) -> None:
-    if child is None or child.exit_code or child.signal is not None:  # a status of 0 may only have been assumed
+    # Both the shim and the parent may report one exit. A recorded failure stands, but a recorded code 0 may only have
+    # been assumed, so the second report can correct it.
+    if child is None or child.exit_code or child.signal is not None:
         return
     read_heartbeats(job, attempt)
     attempt.logs.poll()
@@ -103,10 +98,15 @@ def _report_exit(
 
 
 def follow_commands(job: Job) -> None:
-    """Report a command for as long as the script waits for it, since it may take its time before it kills a rank."""
+    """Tell the state machine if the script is still waiting for a subprocess, here called a *command*.
+
+    A script may end its members on purpose, as with `os.system("sleep 5; pkill -f worker")`. Linux does not tell who
+    sent a signal, so the state machine needs to know whether a command was running when a member was killed.
+    """
     record = job.machine.state.record
     now = time.time()
     for group in list(record.groups):
+        # Skip a group whose script has started no command that it waits for, or whose command was not seen lately.
         if group.awaited_command_unix is None or not group.may_run_command(now):
             continue
         rank_pids = {child.pid for child in record.living_children}

@@ -47,13 +47,14 @@ _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRI
 def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> CommandContext:
     """Return what the launches of a command need to know. `typed_env` is the environment in which it was typed."""
     fields = spec_to_dict(spec)
-    # `launcher` is not inherited, so that a launch can keep its own `launcher: exec`. Turning standbys off has the
-    # same effect as `launcher: torchrun`.
+    # `launcher: torchrun` means that ranks never start from standbys, so pass it on in that form. Inheriting the field
+    # itself would overwrite the `launcher: exec` that a launch may need.
     if spec.launcher == "torchrun":
         fields["standby"]["enabled"] = False
 
+    # The variables for the zrun processes that the launches start. None stands for an unset one.
     own_variables = {name: env.snapshot().get(name) for name in _ZRUNS_VARIABLES}
-    # `spec.torchrun` is set for a command that was typed after `zrun`, and None for a job file.
+    # They get the user's token only if the command was typed after `zrun`. For a job file, `spec.torchrun` is None.
     for name in (env.TOKEN, env.TOKEN_FILE):
         own_variables[name] = typed_env.get(name) if spec.torchrun else None
 
@@ -77,9 +78,9 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
 
         context      the CommandContext for the command's launches
         is_program   the command runs once per node, or is a job file's `run` that is no Python script or module
-        is_typed     the user has typed the command after `zrun`, or it is a stage of such a command
-        variables    the user's own values of the variables that a launcher sets, if the command runs once per node
-        seeding      the variables that zrun, and not the user, sets to seed such a command
+        is_typed     the user has typed the command after `zrun`, or it is a script that such a command runs
+        variables    the user's own values of RANK and the like, if the command runs once per node
+        seeding      PYTHONHASHSEED, if the command runs once per node and it is zrun that sets this variable
     """
     context = replace(command_context(spec, folder.root.parent, typed_env), job=job, is_job_file=spec.torchrun is None)
     if context.is_job_file and plan.attempt > 1:

@@ -30,7 +30,7 @@ MAX_ALERT_LINES: Final = 100
 PIECE: Final = 24_000
 """Chunk size in bytes. The output then fits in the CPU cache, which halves the cost."""
 SMALL_PIECE: Final = 4096
-"""A rejected chunk is retried in pieces of this size, so that only the unusual part goes line by line."""
+"""A chunk that cannot be encoded in bulk is retried in pieces of this size, so that little of it goes line by line."""
 _CLOCK_SET_BACK_S: Final = 5.0
 """Timestamps never decrease, unless the system's clock has been set back by at least this much."""
 _CUT_BEGIN: Final = " [zrun: line cut here"
@@ -45,7 +45,7 @@ class Alert:
     """Unix time."""
     level: str
     texts: list[str]
-    """The first of the `count` messages."""
+    """The messages, up to MAX_ALERT_LINES of them. `count` includes the rest."""
     count: int
 
 
@@ -57,7 +57,7 @@ class ConvertedBlock:
     """Each part holds complete JSON lines."""
     alerts: list[Alert] = field(default_factory=list)
     texts: list[str | list[str]] = field(default_factory=list)
-    """All messages, as strings of newline-terminated lines or as lists."""
+    """All messages. A chunk adds one string of newline-terminated lines, and a single line adds a list."""
     newest: float = 0.0
     """The Unix time of the latest line."""
 
@@ -213,7 +213,10 @@ class LineSplitter:
         return chunk is not None
 
     def _convert_line(self, data: bytes, redactor: Redactor, block: ConvertedBlock, *, whole: bool) -> None:
-        """Convert one line, which may contain markers or lack its newline."""
+        """Convert one line, which may contain markers.
+
+        A line without a newline is the stream's last if it is `whole`. Otherwise it is overlong, and more follows.
+        """
         has_newline = data.endswith(b"\n")
         line = data[:-1] if has_newline else data
         text, marks = strip_marks(line)
@@ -235,7 +238,10 @@ class LineSplitter:
     def _add(
         self, text: bytes, redactor: Redactor, block: ConvertedBlock, *, torn: bool = False, partial: bool = False
     ) -> None:
-        """Parse, redact and append a line. A `torn` line is incomplete and may end inside a secret."""
+        """Parse, redact and append a line.
+
+        A `torn` line lacks its end, and may stop inside a secret. A `partial` line is an update of a progress bar.
+        """
         parsed = parse_line(text.rstrip(b"\r"))
         parsed.partial = partial
         if redactor.active:

@@ -71,6 +71,7 @@ def add_adapters(files: Files, state: dict[str, torch.Tensor], description: dict
     for name, tensors in adapters.items():
         config = description["adapters"][name] | {"base_model_name_or_path": source, "inference_mode": True}
         if reason:
+            # An initialization such as PiSSA changes the base model at every load, and ours is changed already.
             config = without_initialization(config)
         if config.get("task_type") is None:  # AutoPeftModel has no other way to find the class
             base_class = type(model.get_base_model())

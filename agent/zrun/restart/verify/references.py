@@ -1,4 +1,4 @@
-"""What a resume from each save is compared with: one small file per save and rank, in the run directory.
+"""Stores a *reference* for each save and rank: a small file with samples of the state, by which a resume is verified.
 
 A script may change its weights between a save and the next step, as it does when it saves while averaged weights are
 swapped in. Training continued from the changed weights, so those are the reference.
@@ -25,21 +25,24 @@ _KEPT_CORRECTIONS: Final = 2
 
 @dataclass
 class Reference:
-    """Samples of one rank's state at one save. It is stored as JSON, and readers ignore unknown keys."""
+    """Samples of one rank's state at one save. It is stored as JSON, and readers ignore unknown keys.
+
+    It is written twice: at the save, and again when training continues after it. A Digest has one entry per tensor.
+    """
 
     rank: int
     world_size: int
     named: bool
-    """The keys are the model's names, and not positions in the optimizers."""
+    """Whether the digests' keys are the model's names for its tensors, and not positions in the optimizers."""
     saved: Digest
     """The digest of the weights at the save."""
     changed: Digest = field(default_factory=dict)
     """The entries that were different when training continued."""
     reliable: bool = True
-    """False if this script changes its weights around a save, and training has not continued after this one."""
+    """False if the right weights are unknown, as before the second write in a script that swaps weights for a save."""
     optimizer: Sample | None = None
     continued: bool = False
-    """`optimizer` was taken again when training continued, so it has the rates that a scheduler set after the save."""
+    """Whether this is the second write. `optimizer` then has the learning rates that a scheduler set after the save."""
 
 
 class References:
@@ -61,7 +64,8 @@ class References:
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:
-        temporary = self._path(save, f".{os.getpid():06x}.tmp")  # another group may have a rank of this number
+        # The name has the pid, because a script may start several process groups, each with a rank of this number.
+        temporary = self._path(save, f".{os.getpid():06x}.tmp")
         make_folder(temporary.parent)
         write_text(temporary, json.dumps(asdict(reference)))
         temporary.replace(self._path(save, ".json"))
@@ -85,7 +89,7 @@ class References:
             self._written.discard(save)
 
     def write_correction(self, save: SaveId, tensors: Mapping[str, Any]) -> None:
-        """Keep whole tensors that the checkpoint has other values for, if there is room."""
+        """Store the tensors that the script has changed between the save and the next step, if there is room."""
         import torch
 
         self.drop_corrections(keep=_KEPT_CORRECTIONS - 1)

@@ -48,7 +48,7 @@ from zrun.watch.process.own_modules import is_user_module
 SELF: Final = "self"
 """As an attribute's name, it stands for the owner's own state_dict()."""
 MAX_VALUES: Final = Walker.budget
-"""An attribute with more is a history or a data set."""
+"""An attribute with more values than this is taken for a history or a data set."""
 MAX_TENSORS: Final = 4096
 _PROBED_ITEMS: Final = 256
 _PROBED_INNER_ITEMS: Final = 8
@@ -70,8 +70,7 @@ class Attributes:
     """The attributes of `owners()`, without the `known` objects and `known_paths`, which other components save.
 
     With `knows_metrics`, another component also saves the states of the metrics inside the known models.
-    `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint. What is learned
-    about a class is kept only here, because its methods may refer to the model, which must not outlive the training.
+    `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint.
     """
 
     def __init__(
@@ -101,6 +100,7 @@ class Attributes:
 
         self._addresses: set[int] | None = None
         """The addresses of the known tensors, since the last `find`."""
+        # These caches are not global: a class's methods may refer to the model, which must not outlive the training.
         self._classes: dict[type, ClassNames] = {}
         self._by_member = cache(names_by_member)  # a model's classes share most of their bases
 
@@ -108,6 +108,7 @@ class Attributes:
         self._named = set[str]().union(*(root.script for root in roots))
         """The names that the script's methods of the top-level owners mention."""
         self._packages = set[str]().union(*(root.packages for root in roots))
+        """The packages, other than the frameworks, that define the top-level owners' classes and their bases."""
         self.load_hook_names = set[str]().union(*(root.loaded for root in roots))
         """The names that the script's load hooks may set from the framework's checkpoint."""
         self.device = next(
@@ -115,6 +116,7 @@ class Attributes:
         )
 
     def names(self, owner: Any) -> ClassNames:
+        """Return the names that the owner's class mentions in the `script`'s methods, or only in a `framework`'s."""
         if (kind := type(owner)) not in self._classes:
             self._classes[kind] = ClassNames(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
@@ -129,7 +131,7 @@ class Attributes:
         names = self.names(owner)
         is_module = isinstance(owner, nn.Module)
         candidates = {}
-        attributes = names.shared | attributes_of(owner)
+        attributes = names.shared | attributes_of(owner)  # `shared` has the lists and dicts of the class itself
         is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
         metric_states = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
 
@@ -166,10 +168,11 @@ class Attributes:
         has_attributes = kind.__dictoffset__ or hasattr(kind, "__slots__")
         if not has_attributes or kind.__module__ == "builtins" or not may_hold(value):
             return False
-        if isinstance(value, CONTAINERS) or is_generator(value) or self.is_known(value):
+        if isinstance(value, CONTAINERS) or is_generator(value) or self.is_known(value):  # a generator is an RNG here
             return False
         if self.is_script(kind) or isinstance(value, (Namespace, SimpleNamespace)) or is_stateful(value):
             return True
+        # Another library's object is an owner only if all of its state is in attributes, and those are plain data.
         return is_pure_python(kind) and is_watched(value) and all(map(is_plain_data, attributes_of(value).values()))
 
     def is_known(self, value: Any) -> bool:
@@ -180,6 +183,7 @@ class Attributes:
             return True
 
         if not isinstance(value, torch.Tensor):
+            # A wrapper shares its `param_groups` with the optimizer inside, so either one makes the other known.
             return isinstance(value, Optimizer) and any(
                 optimizer.param_groups is value.param_groups for optimizer in self.optimizers
             )
@@ -193,6 +197,7 @@ class Attributes:
     def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:
         """Return a module's parameters and buffers by name, without those that another component saves."""
         tensors: dict[str, torch.Tensor] = {}
+        # `named_modules` skips the modules in its `memo`.
         for prefix, part in module.named_modules(memo=set(self.modules)):
             named = [*part.named_parameters(prefix, recurse=False), *part.named_buffers(prefix, recurse=False)]
             tensors |= {name: tensor for name, tensor in named if id(tensor) not in self._known}
@@ -229,6 +234,7 @@ class AttributeSurvey(Fingerprinter):
             return list(container.named_children()) or None
         if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
             return None
+        # The entry's `budget` is the number of values that the walk may still visit below it.
         return items_of(container) if len(container) <= min(entry.budget, self.max_items) else []
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:

@@ -154,7 +154,11 @@ def _is_same_optimizer(optimizer: Any, inner: Optimizer) -> bool:
 
 
 def _free_name(kind: str, path: str, taken: Mapping[str, Any]) -> str:
-    """Return an unused name: `optimizer` for the engine `model`, and `optimizer:actor` for `model:actor`."""
+    """Return an unused name for the optimizer or scheduler of the engine at `path`.
+
+    An engine in the component `model` gets `optimizer`, and one in `model:actor` gets `optimizer:actor`. If that name
+    is taken, it gets `optimizer:engine:actor`.
+    """
     _, colon, key = path.partition("/")[0].partition(":")
     while (name := f"{kind}{colon}{key}") in taken:
         kind += ":engine"

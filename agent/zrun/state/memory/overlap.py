@@ -21,25 +21,20 @@ _TIMED_EVENTS: Final = 3
 
 
 class SnapshotOverlap:
-    """Parameters and optimizer state are copied during the next forward and backward pass, and only the update waits.
+    """Has parameters and optimizer state copied on a side stream, during the next forward and backward pass.
 
-    Everything else, such as buffers, is copied before training continues. It is off unless the job has `wanted` it,
-    for state on the CPU, and for good after a torn copy or an error.
+    Only the optimizer's update changes them, so only the update waits for the copy. Everything else, such as buffers,
+    is copied before training continues. Overlap is used only if the job has `wanted` it, and never on the CPU.
 
-    Much of the cost is invisible to the host: the update may wait, the script's transfers may queue behind the copy,
-    and the host loses its lead over the device. So events time the step after a snapshot, which includes all of that,
-    against the step after it.
+    The host's clock misses much of the cost, such as the script's transfers that queue behind the copy. So events on
+    the device time the two steps after a snapshot. If they take 1.05 s and 1.00 s, the cost is 0.05 s.
 
-    If the step after a snapshot takes 1.05 s and the next one 1.00 s, the cost is 0.05 s. The calls are `step_done`
-    after every step, and at a snapshot `cost_s`, `prepare` and `begin_timing`.
-
-    A copy is *torn* if a tensor has changed while it was copied. The stream's `fence` makes the update wait for the
-    copy.
+    Call `step_done` after every step. Call `prepare` before a snapshot, and `begin_timing` after it.
     """
 
     def __init__(self, train_state: TrainState, warn: Callable[[str], None], *, wanted: bool) -> None:
         self._train_state = train_state
-        # A device error belongs to the script, whose next call raises it.
+        # An error switches overlap off, with a warning. A device error needs none: the script's next call raises it.
         self._guard = Guard("overlapping snapshots", lambda text: None if device_error_code(text) else warn(text))
         self._tried = not wanted
         self._stream: SideStream | None = None
@@ -67,8 +62,11 @@ class SnapshotOverlap:
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
+        """Create the side stream, and hook the optimizers so that each update first waits for it (`fence`)."""
         if (patches := acquire(_FEATURE)) is None:
-            return
+            return  # this hook is switched off
+
+        # Only checksums show whether a tensor has changed while it was copied, so overlap depends on them.
         if (stream := SideStream(device)).can_verify():
             self._stream = stream
             self._patches = patches
@@ -96,7 +94,7 @@ class SnapshotOverlap:
         """Return the typical delay of the step after a snapshot. Call once the device is idle."""
         step_ends = self._step_events
         self._step_events = []
-        if len(step_ends) == _TIMED_EVENTS and None not in step_ends:
+        if len(step_ends) == _TIMED_EVENTS and None not in step_ends:  # None is an event that was not recorded
             with self._guard:
                 snapshot_end, delayed_end, ordinary_end = step_ends
                 delayed_step_ms = snapshot_end.elapsed_time(delayed_end)
@@ -105,6 +103,7 @@ class SnapshotOverlap:
         return median(self._costs_s) if self._costs_s and self._stream is not None else 0.0
 
     def give_up(self, reason: str) -> None:
+        """Switch overlap off for good, as after a tensor has changed while it was copied."""
         if self._stream is not None:
             switch_off(_FEATURE, f"a snapshot was discarded ({reason})")
         self.close()

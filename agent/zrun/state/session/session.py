@@ -19,8 +19,9 @@ A part that is switched off is replaced by one that does nothing. Below them, co
 shards (TrainState), data/ reads and seeds batches, and audit/ looks for unsaved state.
 
 Stages
-    CREATED   Nothing has happened. `with`, or `epochs()` by itself, enters.
-    ENTERED   The process groups exist, and `run.state` is read ahead. If that step fails to load, it is replaced.
+    CREATED   Nothing has happened yet. The `with` statement enters the Session, or else `epochs()` does.
+    ENTERED   The process groups exist, and `run.state` has the values of the newest save. Nothing else is loaded yet.
+              If that save proves unreadable, the restore replaces the values with those of an older one.
     LOOPING   The first `next()` of the loop has restored the state. `save()` now waits for the next safe point.
     LEFT      The loop is over. `save()` writes at once, and leaving the block waits for the save in progress.
 
@@ -31,11 +32,9 @@ A step
     3. Complete, when the script asks for the next batch: check the loss, and count the step in the heartbeat.
     4. The safe point: take a snapshot if one is due, run the audit, then save or stop if that is due.
 
-A snapshot and a checkpoint hold the same thing. Both start from one capture: the ranks list their shards, and verify
-which of them are replicas. A snapshot copies the shards to memory that the node's shim keeps open, so it is cheap and
-frequent. Each rank has two slots, so dying during a copy leaves the previous one, and the agents mirror the slots to
-another node. A checkpoint writes the shards to disk, from the snapshot of the same step if it can. A shard is one
-rank's part of a tensor, and a replica is a shard that another rank holds too.
+A snapshot and a checkpoint hold the same *shards*, which are each rank's parts of the tensors. A snapshot copies them
+to memory that the node's shim keeps open, so it is cheap and frequent. A checkpoint writes them to disk, from the
+snapshot of the same step if it can.
 
 A resume
     1. The ranks agree on the newest step that is complete for all of them: in this node's memory, in another node's,
@@ -158,9 +157,9 @@ class Session:
         It is saved separately for each rank. After a resume, the values are available on entering the `with` block.
         """
         state = self._loop.run_state
+        # Record the access, so that zrun can warn if the script has seen other values than the restored ones. That
+        # happens if the restore falls back to an older save, or if the script reads them before the block is entered.
         state.accessed = True
-        # Before the block is entered, the saved values have not been read yet. Note where the script uses them so
-        # early.
         if self._loop.stage is Stage.CREATED:
             state.early_uses.add(call_site())
         return state.values
@@ -182,6 +181,7 @@ class Session:
     @property
     def batch_index(self) -> int:
         """The position of the next batch in its epoch, from 0, as in `enumerate(run.batches(), run.batch_index)`."""
+        # zrun warns of a script that counts batches from 0 after a resume, unless the script makes use of this index.
         self._epoch_loop.count.index_reads.add(call_site())
         # The position is (epoch, batch within the epoch).
         return self._loop.feeder.position[1]
@@ -331,6 +331,7 @@ class Session:
         """
         # Phase.OWN stands for every custom phase, so only that one needs its name passed on.
         phase = _PHASES.get(name, Phase.OWN)
+        # With `until_training`, the end of the block does not undo a phase that training has entered meanwhile.
         return in_phase(self._context, phase, name if phase is Phase.OWN else "", until_training=True)
 
     def save(self) -> None:

@@ -1,5 +1,8 @@
 """Finds the content of a frozen shard that a checkpoint omits: in the base model's files, or in zrun's store.
 
+Frozen weights, such as the base model under LoRA, need not be in every checkpoint. Those that the model's own files
+lack are written once to the *store*, a folder of safetensors files beside the checkpoints.
+
 A shard is identified by its content alone, so names may differ between the script and the files. Its *content id* is
 `frozen:HEAD:WHOLE`, the checksums of its first few elements and of all of them. HEAD selects candidates with a tiny
 read, and nothing is returned unless WHOLE agrees too. A file that cannot be read counts as lacking the shard.
@@ -40,12 +43,17 @@ class FrozenShard(NamedTuple):
 
 def content_ids(tensors: Sequence[torch.Tensor]) -> list[str]:
     """Identify tensors that are not empty and have at least one dimension. Waits for the current stream."""
+    # A head is the start of the first innermost row: `tensor[0, 0, :32]` for three dimensions.
     heads = [tensor[(0,) * (tensor.dim() - 1)][:_HEAD_ELEMENTS] for tensor in tensors]
     return [f"{OMITTED}{head}:{whole}" for head, whole in zip(checksums(heads), checksums(tensors), strict=True)]
 
 
 class _Candidate(NamedTuple):
-    """A tensor in a file, and the dtype that the script may have cast it to before its final one."""
+    """A tensor in a file that may contain the shard, if it is cast first to the dtype `via` and then to the shard's.
+
+    `via` is normally the file's own dtype. But QLoRA loads a model in half precision, and then casts some layers to
+    float32. Their values match only after the same rounding.
+    """
 
     path: Path
     entry: HeaderEntry
@@ -95,9 +103,9 @@ class ModelFiles:
         return self._by_head[place].get(head, [])
 
     def _read_heads(self, shard: FrozenShard) -> Iterator[tuple[str, _Candidate]]:
-        """Yield the checksum of what each tensor of the shard's shape has at the shard's first elements."""
+        """For each tensor in the files that has the right shape, yield the HEAD that this shard of it would have."""
+        # In a tensor of shape (8, 100), a shard at the offsets (4, 50) begins at element 4 * 100 + 50.
         first_element = sum(offset * math.prod(shard.shape[axis + 1 :]) for axis, offset in enumerate(shard.offsets))
-        # QLoRA loads a model in half precision, and then casts some of its layers to float32.
         intermediate_dtypes = [torch.bfloat16, torch.float16] if shard.dtype == torch.float32 else []
         for path, entries in self._entries.items():
             alike = [entry for entry in entries if tuple(entry.shape) == shard.shape and _is_castable(entry, shard)]

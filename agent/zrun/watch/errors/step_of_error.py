@@ -18,8 +18,12 @@ _IN_LOOP: Final = frozenset({Phase.FIRST_STEP, Phase.STEP})
 def describe_step(rank: RankContext) -> dict[str, Any]:
     """Return the fields `step`, `after_step` and `in_first_step` for an error that comes now.
 
-    A plain loop's heartbeat shows step 6 as soon as step 5 is counted, and `rank.ahead` holds until 6 begins. An error
-    in between gives `step=5, after_step=5`. An error in the forward pass of step 6 gives only `step=6`.
+    For example, in a plain loop with a DataLoader:
+
+        in the forward pass of step 6        step=6
+        between step 5 and the next read     step=5, after_step=5
+        in the set-up                        step=0, in_first_step=False
+        with the first batch, in attempt 1   step=0, in_first_step=True
     """
     if rank.heartbeat is None:
         return {"step": None}
@@ -27,8 +31,11 @@ def describe_step(rank: RankContext) -> dict[str, Any]:
     step = rank.heartbeat.step()
     training = rank.training
     completed = 0 if training is None else training.step
-    has_batch = rank.part(StepData).contents() is not None
-    # A loader that reads ahead hands out its last batch in the read that seems to end the epoch.
+    has_batch = rank.part(StepData).contents() is not None  # the script has a batch that it is training on
+
+    # A plain loop's heartbeat shows step 6 as soon as step 5 is counted. `rank.ahead` says that zrun has not seen 6
+    # begin, so the error belongs to 5. But if the script has a new batch, 6 has begun unseen. That happens with a
+    # prefetcher, which hands out its last batch when the DataLoader has already reported the end of the epoch.
     if step and rank.ahead and not has_batch:
         step -= 1
 
@@ -50,4 +57,5 @@ def _is_in_step(rank: RankContext, training: TrainingProgress, *, has_batch: boo
     if training.uses_framework:
         return phase in _IN_LOOP
 
+    # A plain loop does not announce its steps, so it must also have a batch, or be reading one.
     return phase in _IN_LOOP and (has_batch or rank.part(StepData).is_reading)

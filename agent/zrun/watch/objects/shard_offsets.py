@@ -20,6 +20,7 @@ def shard_offsets(name: str, tensor: Any, mesh_shape: tuple[int, ...]) -> tuple[
         from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
         _, offsets = compute_local_shape_and_global_offset(shape, mesh, tensor.placements)
+        # Keep the offset of an empty shard within the tensor's bounds.
         _known_offsets[layout] = tuple(min(int(offset), size) for offset, size in zip(offsets, shape, strict=True))
     return _known_offsets[layout]
 

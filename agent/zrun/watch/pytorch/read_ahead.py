@@ -49,6 +49,7 @@ class ReadAhead:
         self.name = name
         """The name of the pass in the record of batches."""
         self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_AHEAD + 1)
+        """The batches of the latest reads, the newest last."""
         self._bursts: list[int] = []
         """The number of reads in each burst so far."""
         self._computed: object = None
@@ -56,7 +57,8 @@ class ReadAhead:
     def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
         """Count a read, and return the batches that it gives to the script.
 
-        `batch` is None for the read that finds the end. `computed` is a value that changes with each computation.
+        `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates, so
+        a read with the same value as the previous one belongs to the same burst.
         """
         if self.dropped:
             self.dropped -= 1
@@ -71,10 +73,11 @@ class ReadAhead:
             self.ahead = _ahead_from_bursts(self._bursts)
 
         if self.ahead is None:
-            # Name every batch that the script may have received.
+            # It is too early to tell, so return every batch that the script may have received. During the first burst,
+            # that is the one just read. After bursts of 2 and 1, it is batch 2 behind a prefetcher, and batch 3 if not.
             first_burst, *later_bursts = self._bursts
-            count = first_burst if later_bursts else 1
-            return [candidate for candidate in list(self._recent)[-count:] if candidate is not None]
+            candidate_count = first_burst if later_bursts else 1
+            return [candidate for candidate in list(self._recent)[-candidate_count:] if candidate is not None]
 
         if len(self._recent) <= self.ahead:  # the prefetcher is still filling up
             return []
@@ -92,11 +95,13 @@ def _ahead_from_bursts(bursts: list[int]) -> int | None:
     first, second, *later = bursts
     if first == 1 or second > 1:  # an ordinary loop, or micro-batches
         return 0
+    # The second burst is known to be a single read only once a third has begun.
     return first - 1 if later else None
 
 
 def learn_from_caller(reader: ReadAhead) -> None:
     """Set by how many batches the caller reads ahead, if it is a known loader or a plain `for` loop."""
+    # Go up the stack to the first frame that does more than hand the batch on.
     frame = sys._getframe(1)  # noqa: SLF001
     for _ in range(_CALLER_DEPTH):
         module = frame.f_globals.get("__name__", "")
@@ -113,8 +118,8 @@ def learn_from_caller(reader: ReadAhead) -> None:
         reader.ahead = 1
         reader.dropped = getattr(frame.f_locals.get("self"), "skip_batches", 0)
     elif caller == ("accelerate.data_loader", "_fetch_batches"):
-        # Rank 0 reads for all ranks, and the hooks of dispatched_batches.py are not following it. This value is
-        # beyond the batches that ReadAhead remembers, so that none is named.
+        # With Accelerate's `dispatch_batches`, rank 0 reads for all ranks, so a read does not tell what this rank gets.
+        # With a value beyond the batches that ReadAhead remembers, `received` returns none.
         reader.ahead = _MAX_AHEAD + 1
     elif module in _FETCHERS and hasattr(fetcher := frame.f_locals["self"], "prefetch_batches"):
         # Lightning prefetches only from a loader without a length.
@@ -122,6 +127,6 @@ def learn_from_caller(reader: ReadAhead) -> None:
 
 
 def _is_plain_loop(frame: FrameType) -> bool:
-    """Return whether a `for` reads the batch. Its first burst is longer only if it skips batches after a resume."""
+    """Whether the frame reads with a `for` statement. A generator does not count, since it may be a prefetcher."""
     code = frame.f_code
     return not code.co_flags & inspect.CO_GENERATOR and code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]

@@ -1,10 +1,14 @@
-"""Has the script of an srun task handle a *warning* once, although both Slurm and zrun may send it.
+"""Ensures that a script's handler for Slurm's *warning* runs only once, and only after zrun has saved.
 
-A warning is a signal such as SIGUSR1, which Slurm sends to the tasks of srun before their time limit. Normally the
-agent then requests a stop, and passes the signal on, unless the flag WARNED says that the rank has had it.
+A warning is a signal such as SIGUSR1, which Slurm sends shortly before the time limit. If the rank is a task of srun,
+both the rank and its agent get it. The agent then requests a stop. Two things could go wrong:
 
-If zrun saves for the script, the script's handler must wait for that save. So Slurm's signal is held here, and
-sigterm.py repeats it after the save. If no stop follows, the signal is released.
+- The agent passes the signal on, so the handler would run twice. The rank therefore sets the flag WARNED in its
+  heartbeat block, which tells the agent not to.
+- If zrun saves for the script, the handler could end the script before that save. The signal is therefore *held*, which
+  means kept from the handler, and sigterm.py sends it again after the save.
+
+If no stop follows, the signal was meant for the rank alone. It is then *released* to the handler.
 """
 
 import signal
@@ -19,11 +23,11 @@ from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.watch.rank.context import RankContext
 
 _STOP_FOLLOWS_S: Final = 10.0
-"""A warning that no stop follows within this time was sent to the rank alone."""
+"""How long after a warning the agent's request to stop may arrive."""
 
 
 class HeldWarnings:
-    """The main thread calls `hold` in place of the script's handler, and the watcher thread calls `look`."""
+    """The main thread calls `hold` in place of the script's handler. A background thread regularly calls `look`."""
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
@@ -35,7 +39,7 @@ class HeldWarnings:
         """The held signals that `look` has sent again, and that `hold` must let through once."""
 
     def hold(self, number: int) -> bool:
-        """Keep a signal from the script. Return False instead if it has been held before, and is now due."""
+        """Hold a signal and return True. For one that has been released, return False: the handler must run now."""
         if number in self._released:
             self._released.remove(number)
             return False
@@ -44,16 +48,21 @@ class HeldWarnings:
         return True
 
     def look(self, signals: bytes, find_scripts_handler: Callable[[int], object]) -> None:
-        """Note the warnings among the new `signals`, and release the held ones if no stop has followed."""
+        """Note new warnings, and release the held ones if no stop has followed in time.
+
+        Each byte of `signals` is the number of a signal that has arrived since the last call.
+        """
         if any(number in signals for number in self.numbers):
             self._rank.raise_flag(Flag.WARNED)
             self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
+
         if self._stop_expected_by is None or time.monotonic() < self._stop_expected_by:
             return
         request = self._rank.stop_request()
         if request is not None and request.kind in (StopKind.STOP, StopKind.END):
-            return
+            return  # the stop has come, so the signals stay held until its save is done
 
+        # No stop has followed. Forget the warning, and send each held signal again, this time for the script.
         self._stop_expected_by = None
         self._rank.lower_flag(Flag.WARNED)
         while self._held:

@@ -1,10 +1,9 @@
 """Builds a job's views from its state, the latest node reports and the journal's timestamps.
 
-The job's state dates everything in *machine time*, a clock that pauses while no coordinator runs. So the dates that the
-user sees come from the journal.
+A *view* is a dictionary that the API serves or a run file stores. The pure functions of zrun.decisions.views build it.
+This module gathers their inputs, and adds what the job's state lacks, such as the speed and the loss.
 
-A node's entry in the `table` offers two reports on a job. `job()` is the latest. `last()` is the latest that had
-*rows*, the ranks' packed heartbeats, and so still describes the ranks of a finished job.
+A node's report has one *row* for each rank, which is its heartbeat packed into bytes.
 """
 
 from typing import Any, TypeVar, cast
@@ -46,10 +45,9 @@ _Dated = TypeVar("_Dated", bound=JobVerdict | JobHistory)
 
 
 class JobViews:
-    """Read-only views of one job. `walls` maps the machine time at which an attempt or incident began to RFC 3339.
+    """Read-only views of one job.
 
-    A *view* is a dictionary that the API serves or a run file stores. The pure functions of zrun.decisions.views build
-    it. This class gathers their inputs, and adds what the job's state lacks, such as the speed and the loss.
+    `job` is its state, `table` has what each node has reported, and `series` has the job's speed, loss and save times.
     """
 
     def __init__(
@@ -57,10 +55,15 @@ class JobViews:
     ) -> None:
         self.series = series
         self.walls: dict[float, str] = {}
+        """The wall-clock date (RFC 3339) at which each attempt and incident began, by its time on the `clock`.
+
+        That clock pauses while no coordinator runs, so it gives no dates. JobRecord fills these in from the journal.
+        """
         self.standstill = StandstillWatch()
         """Notices that the job has stopped advancing, so that the views show no outdated speed."""
         self._job = job
         self._past = ViewCache()
+        """The views of past attempts and incidents, which no longer change."""
         self._restored: dict[str, Any] = {}
         """The fields of a finished job's verdict.json that the journal cannot supply after a restart."""
         self._measured: dict[str, Any] | None = None
@@ -169,6 +172,7 @@ class JobViews:
         limits = [
             EffectiveLimit(name=limit.name, seconds=limit.seconds, source=limit.source) for limit in self._limits()
         ]
+        # `not_in_force` is always empty, but is part of the released JSON format.
         return {**self.status(), "spec": spec_to_dict(spec), "effective_limits": limits, "not_in_force": []}
 
     def _with_timestamps(self, view: _Dated) -> _Dated:
@@ -210,6 +214,7 @@ class JobViews:
         """Gather what the views show of one node: its current state, or its ranks' last one if the job is over."""
         job = self._job.job
         attempt = self._job.attempt
+        # The latest report on a finished job may have no rows, or be gone. `last` gives the latest one that had rows.
         report = node_entry.job(job)
         report_with_rows = node_entry.last(job)
         over = self._job.over

@@ -25,6 +25,7 @@ _redactor = lru_cache(4)(Redactor)
 
 def is_for_viewer(scope: Scope) -> bool:
     headers = Headers(scope=scope)
+    # `scope[GRANT]` says what the request's credential permits. A cookie shows that the client is a browser.
     return GRANT in scope and (scope[GRANT].scope == "viewer" or FOR_VIEWER in headers or "cookie" in headers)
 
 

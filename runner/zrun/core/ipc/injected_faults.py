@@ -15,17 +15,23 @@ from zrun.core.host import atomic_files
 from zrun.core.lenient_json import read_json
 
 TRACE_SUFFIX: Final = ".jsonl"
+
+# A trace labels each model and optimizer. The ranks that write the labels and the code that reads them share these.
 UNTRAINED: Final = "untrained "
-"""In a trace, it begins the label of a model that no optimizer updates."""
+"""Begins the label of a model that no optimizer updates."""
 OTHER_UPDATE: Final = "other update"
-"""In the name of an optimizer's state: its update follows the one that completes a step, as in a GAN."""
+"""Marks an optimizer whose update does not count as a step, such as the second optimizer of a GAN."""
 OUTSIDE_MODULES: Final = "the optimizer's own parameters"
 """The label of the optimized tensors that belong to no module."""
 
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """A fault that fires once across all attempts. A poisoned batch fires at every read, and an outage twice."""
+    """A fault that `rank` suffers at `step`, normally only once across all attempts.
+
+    Two kinds recur, as the real faults would. A poisoned batch raises whenever it is read, and a storage outage fires
+    again in the next attempt.
+    """
 
     number: int
     kind: str
@@ -35,16 +41,16 @@ class InjectedFault:
 
 @dataclass(frozen=True, slots=True)
 class Drill:
-    """The faults for one of a drill's two runs. `folder` contains the `traces` and `came` directories."""
+    """The settings of one of a drill's two runs. Its traces and the records of its fired faults go below `folder`."""
 
     folder: str
     faults: tuple[InjectedFault, ...] = ()
     steps: int = 0
     """After this many steps the ranks wait to be stopped. With 0, they run to the end."""
     last_step: int = 0
-    """The last step of the undisturbed run, if that is over."""
+    """The step at which the undisturbed run has ended. It is 0 during that run."""
     baseline: str = ""
-    """The directory of that run's traces."""
+    """The directory of the undisturbed run's traces."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -35,6 +35,7 @@ class ObjectFile:
         self.bytes = size
         self._fetch = fetch
         self.block = WINDOW
+        """The size in which callers should read."""
         self._windows: OrderedDict[int, bytes] = OrderedDict()
         """The cached pieces of WINDOW bytes, by their offset, the least recently used first."""
         self._lock = threading.Lock()

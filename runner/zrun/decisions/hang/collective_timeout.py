@@ -13,7 +13,7 @@ from zrun.spec.job import Watchdog
 DEFAULT_S: Final = 1800.0
 """Used until the script creates a process group: torch's default for every backend but NCCL."""
 _LONGEST_LEARNED_S: Final = 2 * UNSEEN_S
-"""A learned phase limit extends a wait up to this long, because torch's timeout is fixed before anything is learned."""
+"""A learned phase limit extends a wait up to this long: twice the limit of a phase not seen yet."""
 
 
 def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
@@ -29,9 +29,14 @@ def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
 
 
 def wait_limit(watchdog: Watchdog, collective: Limit, phase: Limit) -> Limit:
-    """Return the limit on a wait for a rank whose phase has the limit `phase`. It is at least `collective`."""
+    """Return the limit on a wait for a rank whose phase has the limit `phase`. It is at least `collective`.
+
+    With a collective limit of 10 min and `eval: 2h`, the other ranks may wait two hours for rank 0's evaluation.
+    """
+    # torch's timeout was fixed at the start, from `longest_wait_s`. A limit that was learned since must stay within it.
     seconds = min(phase.seconds, _longest_phase_s(watchdog))
     source = phase.source
+    # A patience gives the late rank more time, so the others wait for that too, unless the user has limited the wait.
     if watchdog.collective_s is None and watchdog.patience_s is not None:
         seconds += watchdog.patience_s
         source += ", plus watchdog.patience"
@@ -46,6 +51,7 @@ def longest_wait_s(watchdog: Watchdog) -> float | None:
 
 
 def _longest_phase_s(watchdog: Watchdog) -> float:
+    """Return the longest limit of any phase that counts for a wait, whether the job file sets it or it is learned."""
     steps = (watchdog.first_step_s, watchdog.step_s, watchdog.min_step_s)
     others = (watchdog.setup_s, watchdog.eval_s, watchdog.save_s, watchdog.exit_s, *watchdog.phases_s.values())
     return max(_LONGEST_LEARNED_S, *(seconds or 0.0 for seconds in (*steps, *others)))

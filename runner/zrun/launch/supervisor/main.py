@@ -46,16 +46,16 @@ class Supervisor(Supervision[Child]):
     """Runs the coordinator and the agent as child processes. The loop is in `Supervision`.
 
     It first adopts what an earlier supervisor has left running. Between turns, it sleeps on a pipe that every signal
-    writes to, including the SIGCHLD of a child's exit. SIGTERM does not end it:
+    writes to, including the SIGCHLD of a child's exit.
 
-    1. While the job runs, `_on_term` sets `preempt_due`, and the signal wakes the loop.
-    2. The next `wait` sends the coordinator the request `on_term`, and repeats it every second until it is answered.
-    3. Once the job is final, SIGTERM means instead that the viewer has read the verdict.
+    SIGTERM does not end the supervisor. While the job runs, the signal becomes a request to the coordinator to preempt
+    or stop the job. Once the job is final, it means that the viewer has read the verdict.
 
     `log`, `start_child`, `collect_exits`, `wait` and `end` implement the base class's abstract methods. That class owns
     the pipe, which is written at `_wake` and read at `_woken`. Its `_died` schedules a child's restart.
 
-    The `*_command` callables build each start's command line. With `term_stops`, the run is under Slurm.
+    `coordinator_command(port)` and `agent_command()` build the command line for each start. `term_stops` is set under
+    Slurm, where SIGTERM may mean that the user has cancelled the job.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Supervisor(Supervision[Child]):
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
         self.replaces = replaces
         self.on_term = "" if term_stops else "preempt"
-        """The request, "preempt" or "stop". Under Slurm, it is empty until the signal, and "stop" after scancel."""
+        """What SIGTERM asks of the coordinator: "preempt" or "stop". If it is empty, Slurm is asked at the signal."""
         # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command
@@ -125,13 +125,11 @@ class Supervisor(Supervision[Child]):
     # --- actions
 
     def _take_over(self) -> None:
-        """Adopt the children that a dead supervisor has left running.
-
-        The exception is the old coordinator at a new launch. It has not answered that launch, so it is killed.
-        """
+        """Adopt the children that a dead supervisor has left running."""
         for name, survivor in living_children(self.folder).items():
             child = self.coordinator if name == self.coordinator.name else self.agent
             if child is self.coordinator and not self.replaces:
+                # This is a new launch, which the old coordinator has not answered. So a new one must take its place.
                 send(survivor.pid, signal.SIGKILL, survivor.started)
             elif child.adopt(survivor.pid):
                 log(f"adopted {name} {survivor.pid}")
@@ -234,6 +232,7 @@ def zrun(*arguments: str) -> list[str]:
 
 
 def _watch_lost_nodes(folder: RunFolder) -> LostNodeWatch | None:
+    """Return a watch for nodes that drop out of the Slurm allocation, if the job needs several."""
     job = slurm_job.from_env()
     nodes_min = read_spec(folder)["nodes_min"]
     if job is None or nodes_min == 1:

@@ -1,11 +1,15 @@
 """Pairs each saved object with at most one live value: the one at the same place, if it has the same kind and shape.
 
+A restarted script has built its objects anew. A resume updates them in place where it can, so it must know which live
+value stands for which saved object.
+
 A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is
 what cannot be changed in place, such as a class or a size, and `content` is what can. MISSING stands for a value that
-does not exist or cannot be made.
+does not exist.
 
 A node's `keys`, `items` and `members` (attributes) are *references*: `[index]` for another node, or an *atom*, which is
-an immutable value such as a number.
+an immutable value such as a number. If `stats = [meter, 3]` was saved with the meter as node 7, the list's items are
+`[[7], 3]`. Once the list is paired with the live `stats`, node 7 is tried with the live `stats[0]`.
 """
 
 from collections import deque
@@ -31,7 +35,10 @@ class Pair(NamedTuple):
 
 
 class Pairing:
-    """Walks the saved graph and the live values side by side. Only a `final` pairing advances iterators.
+    """Walks the saved graph and the live values side by side.
+
+    A resume pairs several times while the script's loops skip to their saved iterations. Only the `final` pairing
+    advances iterators, because until then the loops do.
 
     `held` has the models, the optimizers and their tensors by name. `was_edited` says that the script has changed.
     """
@@ -52,10 +59,15 @@ class Pairing:
         self._paired_ids = set(map(id, held.values()))
         """The ids of the live values that no further node may be paired with."""
         self._parts = {index: MISSING for node in self._nodes for index, _ in node.get("parts", ())}
-        """The only permitted partner of each *part* of large, unsaved data, as after `row = dataset[5]`."""
+        """By index, the only permitted partner of each node that is a *part* of large, unsaved data.
+
+        After `row = dataset[5]`, the dataset's node has `parts`, which lists the row's index with its *route*, `[5]`.
+        The row must be paired with the live `dataset[5]`, which is MISSING until the dataset has been paired.
+        """
 
     def run(self, scopes: list[Scope]) -> None:
         """Pair all that the models and the variables of these frames, modules and classes reach."""
+        # First pair the `held` values by name. A HELD node, which is a tensor or a storage, has its name as its shape.
         for index, node in enumerate(self._nodes):
             name = node["shape"] if node["kind"] == Kind.HELD else node.get("held", "")
             if name in self._held:
@@ -94,6 +106,7 @@ class Pairing:
                     waiting += self._children(index)[::-1]
 
     def _are_free(self, index: int, value: Any) -> bool:
+        """Return whether the node and the live value both lack a partner, and are allowed to become a pair."""
         if index in self.pairs or value is MISSING or id(value) in self._paired_ids:
             return False
         if atoms.encode(value) is not MISSING:  # an atom has no node
@@ -112,9 +125,10 @@ class Pairing:
 
         if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
             self.misplaced[id(value)] = node["path"]
-        # The saved iterator was exhausted, so exhaust the live one too.
+        # If the saved iterator was exhausted, exhaust the live one too. It may still be in use, by a generator that was
+        # suspended in the last iteration of its loop.
         if self._final and node.get("shape") == ENDED and type(value) in FINITE_ITERATORS:
-            deque(value, maxlen=0)  # a generator may be suspended in its loop's last pass
+            deque(value, maxlen=0)
             view = self._viewer.view(value)
 
         if (view.kind, view.shape) != (node["kind"], node.get("shape")) or not self._can_take(node, view):
@@ -129,15 +143,15 @@ class Pairing:
             self._parts.update(zip((part for part, _ in saved_parts), live, strict=True))
 
     def _can_take(self, node: Node, view: View) -> bool:
-        """Return whether a live value of the right kind and shape may stand for the node.
-
-        The content that tells is a function's first line, or a log's path. A text cannot be changed in place.
-        """
-        if view.kind is Kind.FUNCTION:  # several may have one name
+        """Return whether a live value of the right kind and shape may stand for the node."""
+        if view.kind is Kind.FUNCTION:
+            # Several functions may have one name. The content, a line number, tells them apart unless lines have moved.
             return self._was_edited or view.content == node.get("content")
         if view.kind is Kind.LOG:
+            # The content is the path of a file that is open for writing. If the script has now opened another one, the
+            # node stays unpaired, so that the restore reopens the saved path. That needs the file to exist.
             return view.content == node["content"] or not Path(node["content"]).exists()
-        return view.kind is not Kind.TEXT
+        return view.kind is not Kind.TEXT  # a string cannot be changed in place
 
     def _advance(self, generator: Any, node: Node) -> View:
         """Run a generator until it stands at its saved `yield`, and return its new view."""

@@ -1,7 +1,8 @@
 """Describes one live value: its kind, what identifies it, its own content, and the values that it holds.
 
-Saving, restoring and comparing all look through this description, so they agree on what the state is. A value that
-fits no kind is refused.
+To resume a plain loop, zrun saves all values that the script's variables reach. The restarted script runs its set-up
+again, and zrun then updates those values in place, or constructs the ones that are missing. Saving, restoring and
+comparing all use a `View` of each value, so they agree on what the state is.
 
 Some examples:
 
@@ -12,9 +13,8 @@ Some examples:
     open("data.txt")   INPUT      "data.txt"                   offset
     a logger           FIXED      ["logging", "Logger"]
 
-A FIXED value is never made, so whatever must be equal after a restart goes into its shape. Immutable values such as
-numbers are *atoms*, and have no View: `atoms.encode` returns MISSING for everything else. The TrainState saves the
-memory of models and optimizers.
+Immutable values such as numbers are called *atoms*. They are stored directly, and have no View. Any other value that
+fits no kind raises UnseenError.
 """
 
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ from zrun.state.data.walker import attributes_of
 
 
 class Kind(StrEnum):
-    """The kinds of value that a graph can hold. Their strings are stored."""
+    """The kinds of value that can be saved. Their strings are stored."""
 
     SCOPE = "scope"
     """The variables of a frame, a module or a class."""
@@ -56,21 +56,26 @@ class Kind(StrEnum):
     BUFFER = "buffer"
     RANDOM = "random"
     HELD = "held"
-    """A tensor or storage that the TrainState saves."""
+    """A tensor or storage of a model or an optimizer, which TrainState saves separately."""
     GENERATOR = "generator"
     ITERATOR = "iterator"
-    PASS = "pass"  # noqa: S105 - over a DataLoader
+    PASS = "pass"  # noqa: S105 - not a password
+    """An iterator over a DataLoader."""
     INPUT = "input"
     """A file that is open for reading."""
     LOG = "log"
     """A file that is open for writing."""
     CLOSED = "closed"
+    """A file that has been closed."""
     TABLE = "table"
     """A library's data, which is only compared."""
     FIXED = "fixed"
-    """The value cannot be made. The set-up must have made it, and only what it holds is restored."""
+    """A value that zrun cannot construct, such as a logger. The restarted script must create one of the same shape.
+
+    Only the values that it holds are restored.
+    """
     UNCHANGED = "unchanged"
-    """A large container or text, of which a state has only the digest."""
+    """A large container or text that training has not changed, so that the set-up creates it again."""
 
 
 DIGESTED: Final = frozenset({Kind.TABLE, Kind.UNCHANGED})
@@ -94,7 +99,7 @@ class View:
     keys: Sequence[Any] | None = None
     items: Sequence[Any] = ()
     members: dict[str, Any] = field(default_factory=dict)
-    """A name that ends in `]` is no attribute, and cannot be assigned."""
+    """The attributes by name. A name that ends in `]` is no attribute: `[function]` is what an `lru_cache` wraps."""
     data: torch.Tensor | None = None
     """The value's memory as bytes, not copied."""
 

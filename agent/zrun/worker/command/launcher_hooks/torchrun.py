@@ -56,7 +56,7 @@ def hook(hooks: Patches) -> None:
             failure = errors.ProcessFailure(local_rank=0, pid=0, exitcode=status, error_file="")
             failure.message = "zrun's verdict above names the rank and the cause"
             raise errors.ChildFailedError(name=str(entrypoint), failures={0: failure})
-        return dict.fromkeys(range(config.nproc_per_node))
+        return dict.fromkeys(range(config.nproc_per_node))  # each rank's return value, which is None for a script
 
     hooks.around("launch_agent", launch_agent)
 
@@ -71,7 +71,9 @@ def _take_over(config: Any, entrypoint: Any, arguments: list[str]) -> int | None
         variables[_LINE_PREFIX] = prefix
     if ignored := ", ".join(_ignored_settings(config)):
         warn(f"zrun has no equivalent of torchrun's {ignored}, so a launch that it takes over runs without that")
-    # torchrun has put its default for the threads into the environment by now. Other callers of its agent have none.
+
+    # zrun must not add torchrun's default for OMP_NUM_THREADS. If the caller is torchrun, that default is in the
+    # environment already, and other callers of `launch_agent` have none.
     return stand_in.take_over(dataclasses.replace(launch, no_defaults=[THREADS_VARIABLE]), variables)
 
 
@@ -81,6 +83,7 @@ def _ignored_settings(config: Any) -> Iterator[str]:
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
         default = getattr(defaults, field.name)
+        # Two empty values, such as None and [], count as equal.
         if field.name not in _KNOWN_SETTINGS and value != default and (value or default):
             yield field.name
     if type(config.logs_specs).__name__ != "DefaultLogsSpecs":
@@ -132,11 +135,15 @@ def _describe_launch(config: Any, entrypoint: Any, arguments: list[str]) -> Laun
 
 
 def _streams(selection: Any) -> str:
+    """Format a value of `--redirects` or `--tee`: "3" for both streams of all ranks, or "0:1,1:2" rank by rank."""
     if isinstance(selection, dict):
         return ",".join(f"{rank}:{int(streams)}" for rank, streams in selection.items())
     return str(int(selection)) if selection else ""
 
 
 def _added_signals(names: str) -> str:
-    """Return the signals to handle, or "" for torch's default. That includes SIGHUP, at which zrun only detaches."""
+    """Return the value of `--signals-to-handle`, or "" if `names` adds nothing to torch's default.
+
+    The default is not passed on because it includes SIGHUP, at which zrun only detaches from the job.
+    """
     return "" if set(names.split(",")) <= {"SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"} else names

@@ -201,6 +201,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
 
 
 def _make_anonymizer(job: "JobSpec | None", variables: Mapping[str, str], folders: list[str]) -> Anonymizer:
+    """Return what removes the names of the user and the host, the secrets and the private paths from the report."""
     names = [socket.gethostname(), *(variables.get(name, "") for name in _NAME_VARIABLES)]
     with suppress(KeyError):  # a container's user may have no entry
         names.append(pwd.getpwuid(os.getuid()).pw_name)

@@ -2,12 +2,7 @@
 
 A launcher, or a shell script that names one, runs as a child of this process (`run_launcher`). Any other command runs
 as the only rank of a job, which `finish_host` removes if it has done nothing but launch. Whatever runs the command is
-its *host*. The host and the launches communicate through a CommandFolder.
-
-In that folder, `relay` passes a signal to the running launches, and returns whether there are any. `end` asks the host
-to end the whole command with an exit code, which `ended` returns. The notes `records` have a file in each launch's run
-directory, and `trained` is set once a launch has finished and saved. `close_launches` stores the command's exit status
-beside those records, so that the next command knows whether to resume.
+its *host*. The host and the launches are separate processes, and communicate through the files of a CommandFolder.
 """
 
 import os
@@ -92,6 +87,7 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             # The injected variables make each Python process below the command load zrun's hooks.
             child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
+            # Under srun, another task's exit may bring a SIGTERM, which must not replace our exit code.
             signals.protect_exit_code(folder.ended())
 
         # A launch or a signal has ended the command early.
@@ -112,9 +108,9 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         if not folder.has_launched():
             console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")
         if status < 0:
-            return status  # like an interruption, so the next command resumes
+            return status  # a signal has killed it; no status is stored, so the next command resumes
         processes.close_launches(folder, status)
-        if status and folder.notes("trained"):
+        if status and folder.notes("trained"):  # the command has failed after a launch had finished and saved
             console.say(f"zrun: {processes.KEEP_FINISHED}")
         return status
 
@@ -144,13 +140,14 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
 
 def _has_advised(folder: CommandFolder) -> bool:
     """Whether a preempted launch has already said in its verdict how to resume it, which may need an option."""
+    # Each of the `records` is the path of a file in one launch's run directory.
     return any(read_state(RunFolder(Path(record).parent)) == JobState.PREEMPTED for record in folder.notes("records"))
 
 
 def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: SignalQueue) -> tuple[int, int]:
     """Wait until the command and its launches have ended, or the command is to be ended.
 
-    Returns its exit status if it has one, and the signal for its remaining processes.
+    Return its exit status, or 0 if it has none yet, and the signal to send to its remaining processes, or 0 for none.
     """
     # This warns of processes that seem to train without zrun watching them.
     escapes = processes.Escapes(
@@ -172,10 +169,11 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
                 child.returncode = status
         escapes.look()
 
-        if folder.running():
+        if folder.running():  # a launch is still running
             continue
         if first_signal is not None:
             folder.end(processes.status_after(first_signal))  # even if the launch has just succeeded
+        # A command that has exited may have left a launcher in the background, whose launch is yet to begin.
         if folder.ended() is not None or (child.returncode is not None and not processes.is_launching()):
             return child.returncode or 0, signal.SIGTERM
 
@@ -188,7 +186,11 @@ def _is_in_foreground() -> bool:
 
 
 def leave_resume_to_launches(command: Command) -> Command:
-    """Return the command without `--resume` if that can only mean its launches, and not the job that holds them."""
+    """Decide whether `--resume` is meant for the command's own job, and return the command without it if not.
+
+    In `zrun --resume python sweep.py`, the script may train by itself, or only start launches that are jobs of their
+    own. In the second case its own job has nothing to resume, and only the launches act on the option.
+    """
     spec = command.spec
     # `resume` is an id for `--resume=JOB`, empty for a bare `--resume`, and None without the option.
     if command.resume:
@@ -197,6 +199,7 @@ def leave_resume_to_launches(command: Command) -> Command:
         is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
     elif command.resume is not None and spec.once_per_node:
         earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too
+        # Its own job has something to resume if an earlier run has trained, or was started by this very command.
         is_for_launch = not any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
     else:
         return command
@@ -204,13 +207,20 @@ def leave_resume_to_launches(command: Command) -> Command:
 
 
 def finish_host(folder: RunFolder | None, code: int) -> int:
-    """Return the exit code after a job has ended. One that has only held the command is no run, and is removed."""
+    """Return zrun's exit code after a job has ended with `code`.
+
+    If the job's command has left all training to its launches, the job is of no further use. Its run directory is
+    removed, and zrun exits with the command's own status.
+    """
     if folder is None or not has_only_launched(folder):
         return code
 
-    status = read_or_empty(folder.root / OUTCOME_FILE)
+    command_status = read_or_empty(folder.root / OUTCOME_FILE)
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)
-    # The command's own status normally counts. But it may say "preempted" where the job's code has the exact reason.
-    is_ended_by_zrun = code in (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED) and status == str(int(Exit.PREEMPTED))
-    return code if is_ended_by_zrun or not status.isdecimal() else int(status)
+
+    # A command that zrun has ended may report only "preempted". The job's code then has the exact reason.
+    is_ended_by_zrun = code in (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED) and command_status == str(
+        int(Exit.PREEMPTED)
+    )
+    return code if is_ended_by_zrun or not command_status.isdecimal() else int(command_status)

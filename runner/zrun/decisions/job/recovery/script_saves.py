@@ -1,6 +1,8 @@
-"""Keeps the script's newest own save, and tells whether a restart will use it.
+"""Records the newest checkpoint that the script has written by itself, and tells whether a restart will use it.
 
-It also holds a preemption's SIGTERM back if the next save is due soon.
+It also holds a preemption's SIGTERM back if the script's next save is due soon.
+
+A `ScriptSaved` event has the `attempt` that has saved, and the `save` with its step and path.
 """
 
 from dataclasses import replace
@@ -33,7 +35,7 @@ class Use(StrEnum):
 
 
 def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
-    """Return what a restart would do with this save. What the newest attempt did outweighs what was expected."""
+    """Return what a restart would do with this save, judging by the newest attempt since then that shows it."""
     for attempt in reversed(job.attempts):
         if attempt.number < save.attempt:
             break
@@ -44,11 +46,14 @@ def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
             return Use.REFUSED
         if has_loaded_since(attempt, save):
             return Use.LOADED
+
+    # No attempt shows it, so go by whether zrun knows how to make the script load the save.
     return Use.LOADED if save.save.resumable else Use.UNKNOWN
 
 
 def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
-    """Whether the attempt has followed this save, and has resumed from a checkpoint of the script."""
+    """Whether the attempt began after this save, and has resumed from a checkpoint of the script."""
+    # zrun's own state is a checkpoint (`resumed_from`), or a snapshot in the memory of this node or of a peer.
     is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
     return bool(attempt.resumed_step) and not is_from_zrun and attempt.number > save.attempt
 
@@ -58,8 +63,9 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job = context.job
     job.script_save = event
     job.script_saved_at = context.now
+    # The origin is a checkpoint from before this job, with which the script began.
     job.script_origin = event.save.origin or job.script_origin
-    if event.save.step > job.best_saved_step and not event.save.is_export:
+    if event.save.step > job.best_saved_step and not event.save.is_export:  # an export lacks the optimizer's state
         job.best_saved_step = event.save.step
         # Since V7, a newer save counts as progress, even if an earlier attempt had trained further.
         if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
