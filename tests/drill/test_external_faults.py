@@ -18,7 +18,7 @@ from zrun.formats.checkpoint.manifest import Manifest
 @pytest.fixture(params=["plain", 'josé "x"'])
 def drill(tmp_path: Path, request: pytest.FixtureRequest) -> Drill:
     made = Drill(str(tmp_path / request.param))
-    made.came.mkdir(parents=True)
+    made.fired_dir.mkdir(parents=True)
     return made
 
 

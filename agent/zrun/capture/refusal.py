@@ -16,8 +16,17 @@ from zrun.watch.rank.context import RankContext
 REFUSED: Final = "loop-refused"
 """The ledger's event for a RefusalError."""
 _LONG_PATH: Final = 60
-_UNNAMED_ENDS: Final = re.compile(r"^\(\w+\)\.|(\.\([^()]*\)|\[(?![^\W\d]\w*\])[^\[\]]*\])+$")
-"""What `checkpoint.transient` cannot name: a scope such as `(loaders)`, and last items that have only a position."""
+_UNNAMED_ENDS: Final = re.compile(
+    r"""
+    ^\(\w+\)\.                              # at the start, a scope that zrun has named, such as `(loaders).`
+    | (                                     # or at the end, any number of:
+        \.\([^()]*\)                        #   a part in parentheses
+        | \[(?![^\W\d]\w*\])[^\[\]]*\]      #   a key that is no identifier: `[3]`, but not `[loss]`
+    )+$
+    """,
+    re.VERBOSE,
+)
+"""Matches the parts of a path that the setting `checkpoint.transient` cannot name."""
 _NOT_IN_SETTING: Final = re.compile(r"[^\w.\[\]]+")
 """Matches the characters that a suggested setting replaces with the wildcard `*`."""
 _DOT: Final = re.compile(r"\.(?![^\[]*\])")

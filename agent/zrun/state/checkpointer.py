@@ -199,14 +199,16 @@ class Checkpointer:
         """
         if resume == "never":
             return None
-        elsewhere = self._fresh or resume != "auto"
-        if not elsewhere:
+        starts_elsewhere = self._fresh or resume != "auto"
+        if not starts_elsewhere:
             snapshots = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered)
             if (progress := snapshots.preview(self.directory)) is not None:
                 return progress
 
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
-        return restorer.preview(self.directory, None if resume == "auto" else parse_location(resume), others=elsewhere)
+        folder = None if resume == "auto" else parse_location(resume)
+        # With `others`, other runs' checkpoints in the directory are ignored. Without it, they are an error.
+        return restorer.preview(self.directory, folder, others=starts_elsewhere)
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -357,7 +359,10 @@ class Checkpointer:
         state = state or self.capture(train_state, progress)
         frozen = self.frozen if plan.omit_frozen else None
         omitted = frozen.omitted(state, plan.stop_by) if frozen is not None else {}
-        fits = self._fits(0 if copy else self._saver.missing_bytes(state, omitted))
+
+        # To *stage* the state is to copy it to host buffers, which may have to be allocated first.
+        bytes_to_allocate = 0 if copy else self._saver.missing_bytes(state, omitted)
+        fits = self._fits(bytes_to_allocate)
         staged = self._saver.stage(state, copy, fits=fits, omitted=omitted)
         staged.model_files = frozen.files.paths if frozen is not None else []
         staged.values = staged.values | describe_models(train_state.models)

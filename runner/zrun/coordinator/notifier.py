@@ -113,33 +113,33 @@ class Notifier:
         if job.state.over and not has_unsent:
             self._finished_jobs[job.id] = job.state.ended_at
 
-    async def _send(self, job: JobRecord, message: Notification, secret: str, url: str) -> None:
+    async def _send(self, job: JobRecord, message: Notification, secret_name: str, url: str) -> None:
         try:
             facts = job.redactor.value({"job": job.id, "state": job.state.state.value, **message.facts})
             outcome = await self._deliver(url, build_body(message.on, job.redactor.text(message.text), facts))
-            self._record(job, message, secret, outcome)
+            self._record(job, message, secret_name, outcome)
         except asyncio.CancelledError:
             if self._is_last_coordinator:
                 self._record(
                     job,
                     message,
-                    secret,
+                    secret_name,
                     DeliveryResult(delivered=False, error="the coordinator exited before delivery"),
                 )
             raise
         except Exception as error:  # log the bug and keep running
             job.log.exception("notification failed", why=f"{type(error).__name__}: {error}")
         finally:
-            del self._in_flight[job.id, secret]
+            del self._in_flight[job.id, secret_name]
 
-    def _record(self, job: JobRecord, message: Notification, secret: str, outcome: DeliveryResult) -> None:
+    def _record(self, job: JobRecord, message: Notification, secret_name: str, outcome: DeliveryResult) -> None:
         """Append the outcome to messages.jsonl, and log it. Even an undelivered message is then not sent again."""
         error = job.redactor.text(outcome.error)
         line = {
             "ts": current_timestamp(),
             "key": message.key,
             "on": message.on,
-            "to": secret,
+            "to": secret_name,
             "delivered": outcome.delivered,
             "status": outcome.status,
             "tries": outcome.tries,
@@ -153,7 +153,7 @@ class Notifier:
         log = job.log.info if outcome.delivered else job.log.warning
         log(
             "message delivered" if outcome.delivered else "message not delivered",
-            to=secret,
+            to=secret_name,
             on=message.on,
             why=error or message.key,
             status=outcome.status,
@@ -164,7 +164,7 @@ class Notifier:
             why = f"{outcome.status or 'no answer'}: {error}"
             # Note the failure in events.jsonl, under the number of the journal's latest committed event.
             job.run_files.remark(
-                self._cluster.pipeline.committed_n, "a message was not delivered", to=secret, error=why
+                self._cluster.pipeline.committed_n, "a message was not delivered", to=secret_name, error=why
             )
 
 

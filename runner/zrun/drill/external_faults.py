@@ -1,8 +1,8 @@
 """Injects faults from outside the ranks: a corrupt checkpoint, a killed agent or coordinator, a preemption.
 
 `zrun drill` tests a job's recovery with them. It follows the job through *traces*, in which the ranks record each step,
-and a fault is due once any rank has completed the fault's step. `Drill.comes` records each injection as a file in the
-folder `Drill.came`.
+and a fault is due once any rank has completed the fault's step. `Drill.mark_fired` records each injection in the
+folder `Drill.fired_dir`.
 
 A process is killed only if it provably belongs to this drill.
 """
@@ -66,12 +66,14 @@ class ExternalInjector:
             details = self._by_kind[fault.kind.name](fault, traced)
             if details is not None:
                 self._pending_faults.remove(fault)
-                self._drill.comes(fault.number, attempt=traced.attempt, step=completed_step, rank=fault.rank, **details)
+                self._drill.mark_fired(
+                    fault.number, attempt=traced.attempt, step=completed_step, rank=fault.rank, **details
+                )
                 return
 
     def is_over(self, traced: RunTrace) -> bool:
         """Whether a new attempt has begun after each injected fault that ends an attempt."""
-        injections = (read_json(self._drill.came / f"{fault.number}.json") for fault in self._ending_faults)
+        injections = (read_json(self._drill.fired_dir / f"{fault.number}.json") for fault in self._ending_faults)
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:

@@ -171,8 +171,8 @@ class Run:
 
     def run(self, start: Start = lambda starter: starter()) -> RunResult:
         """Run the job. `start` calls the function that starts zrun, and can thus watch its changes to files."""
-        # `came` gets one file for each fault that has been injected.
-        for folder in (self._runs_dir, self._drill.traces, self._drill.came):
+        # `fired_dir` gets one file for each fault that has been injected.
+        for folder in (self._runs_dir, self._drill.traces, self._drill.fired_dir):
             private_files.make_folder(folder)
 
         started_at = time.monotonic()
@@ -202,7 +202,7 @@ class Run:
         events = []
         if run is not None and run.events.exists():
             events = list(parse_objects(run.events.read_bytes().splitlines()))
-        injection_files = {fault.number: self._drill.came / f"{fault.number}.json" for fault in self._faults}
+        injection_files = {fault.number: self._drill.fired_dir / f"{fault.number}.json" for fault in self._faults}
 
         return RunResult(
             name=self._name,

@@ -26,7 +26,7 @@ from zrun.spec.syntax.variables import REFERENCE
 _FILE: Final = "job-file.json"
 _TRAINING_FIELDS: Final = ("run", "seed", "workdir", "env", "checkpoint.dir")
 """A `--set` of one of these fields makes it another training. The other fields only say how zrun runs it."""
-_OF_THE_INSTALLATION: Final = frozenset({"PYTHONPATH", "LD_LIBRARY_PATH"})
+_INSTALLATION_VARIABLES: Final = frozenset({"PYTHONPATH", "LD_LIBRARY_PATH"})
 """These say where software is installed. They are left out of `referenced`, since they do not tell trainings apart."""
 
 
@@ -79,7 +79,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
         referenced = frozenset(reference["plain"] or reference["braced"] for reference in REFERENCE.finditer(text))
         # Of a word like `--lr=0.1`, only the value is looked for in the text.
         inserted = frozenset(position for position, word in enumerate(spec.run) if word.rpartition("=")[2] not in text)
-        return cls(identity, frozenset(passed), referenced - _OF_THE_INSTALLATION, inserted)
+        return cls(identity, frozenset(passed), referenced - _INSTALLATION_VARIABLES, inserted)
 
     def write(self, folder: RunFolder) -> None:
         hidden = msgspec.structs.replace(self, identity=self.identity.hidden(folder.job))

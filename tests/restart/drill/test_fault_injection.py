@@ -38,7 +38,7 @@ def test_a_fault_comes_before_the_update_of_its_step_and_only_once_whatever_the_
     one.step(1)
     with pytest.raises(RuntimeError, match="injected fault: raise on rank 0 at step 2"):
         one.step(2)
-    assert json.loads((one.drill.came / "0.json").read_text())["step"] == 2
+    assert json.loads((one.drill.fired_dir / "0.json").read_text())["step"] == 2
     assert [line.get("step") for line in one.lines()] == [None, 1]
     again = Rank(tmp_path, ("raise", 2), attempt=2)
     again.step(2)

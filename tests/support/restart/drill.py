@@ -27,7 +27,7 @@ class Rank:
 
     def __init__(self, folder: Path, *faults: tuple[str, int], attempt: int = 1) -> None:
         self.drill = Drill(str(folder), tuple(InjectedFault(n, kind, 0, step) for n, (kind, step) in enumerate(faults)))
-        for place in (self.drill.traces, self.drill.came):
+        for place in (self.drill.traces, self.drill.fired_dir):
             place.mkdir(exist_ok=True)
         heartbeat = heartbeat_path(folder, attempt)
         create_heartbeat(heartbeat, 0, attempt, 0.0)

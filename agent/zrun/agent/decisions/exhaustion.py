@@ -48,29 +48,31 @@ class Shortages(TypedDict, total=False):
 def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
     """Add the shortages that explain the failure. If there is one, remove the blame on the data that was being read."""
     if (limit := shortages.get("open_files_limit")) and _lacks(Resource.OPEN_FILES, failure):
-        failure = replace(_without_data(failure), open_files_limit=limit)
-    if (size := shortages.get("shm_bytes")) and _has_filled_shm(failure, size):
-        failure = replace(_without_data(failure), measurements={**failure.measurements, "shm_bytes": size})
+        failure = replace(_without_data_blame(failure), open_files_limit=limit)
+    if (size := shortages.get("shm_bytes")) and _is_caused_by_shm(failure, size):
+        failure = replace(_without_data_blame(failure), measurements={**failure.measurements, "shm_bytes": size})
     if held := shortages.get("workers_bytes"):
         failure = replace(failure, measurements={**failure.measurements, "workers_bytes": held})
 
     suspects = map(Growth.from_dict, shortages.get("suspects", ()))
     growth = next((suspect for suspect in suspects if _explains(suspect, failure)), None)
-    return failure if growth is None else replace(_without_data(failure), growth=growth)
+    return failure if growth is None else replace(_without_data_blame(failure), growth=growth)
 
 
-def _without_data(failure: Failure) -> Failure:
+def _without_data_blame(failure: Failure) -> Failure:
     """Remove the fields that blame a batch, a sample or the storage from which they were read."""
     return replace(failure, batch=None, sample=None, failed_read=None, outage=None)
 
 
-def _has_filled_shm(failure: Failure, size: int) -> bool:
-    """Whether a full /dev/shm of `size` bytes explains the failure. A bus error counts only if it is full or small."""
-    text = _text_of(failure)
+def _is_caused_by_shm(failure: Failure, shm_bytes: int) -> bool:
+    """Whether a lack of space in /dev/shm explains the failure. The roomier it is, the fewer symptoms count."""
     if _is_shm_full(failure):
-        return bool(re.search(_SYMPTOMS[Resource.SHM], text, re.IGNORECASE))
-    symptoms = f"{_SHM_FULL}|{_WORKER_BUS_ERROR}" if size <= _SMALL_SHM else _SHM_FULL
-    return bool(re.search(symptoms, text, re.IGNORECASE))
+        symptoms = _SYMPTOMS[Resource.SHM]  # any bus error counts
+    elif shm_bytes <= _SMALL_SHM:
+        symptoms = f"{_SHM_FULL}|{_WORKER_BUS_ERROR}"
+    else:
+        symptoms = _SHM_FULL
+    return bool(re.search(symptoms, _text_of(failure), re.IGNORECASE))
 
 
 def _is_shm_full(failure: Failure) -> bool:
@@ -80,8 +82,10 @@ def _is_shm_full(failure: Failure) -> bool:
 
 def _lacks(resource: Resource, failure: Failure) -> bool:
     """Whether the failure itself says that this resource, or one with the same symptom, has run out."""
-    if failure.code == ErrorCode.DEVICE_OOM or resource is Resource.GPU_MEMORY:
-        return failure.code == ErrorCode.DEVICE_OOM and resource is Resource.GPU_MEMORY
+    if resource is Resource.GPU_MEMORY:
+        return failure.code == ErrorCode.DEVICE_OOM
+    if failure.code == ErrorCode.DEVICE_OOM:
+        return False  # its text, "out of memory", would match the symptoms of host memory
     if failure.kind is FailureKind.OOM and resource is Resource.HOST_MEMORY:
         return True
     if resource is Resource.SHM and _is_shm_full(failure):

@@ -126,7 +126,8 @@ def _has_command(parent: int, rank_pids: set[int], age_s: float) -> bool:
         stat = procfs.read_stat(pid)
         if stat is None or not stat.alive:
             continue
-        if 0 <= stat.started - first_tick < procfs.TICKS_S or _has_command(pid, rank_pids, age_s):
+        began_with_command = 0 <= stat.started - first_tick < procfs.TICKS_S
+        if began_with_command or _has_command(pid, rank_pids, age_s):
             return True
     return False
 

@@ -86,11 +86,14 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
     if context.is_job_file and plan.attempt > 1:
         # After a restart of the whole command, its launches run as with a bare `--resume`.
         context.options["resume"] = ""
-    if context.fields.pop("notify"):  # the command does not get the URLs, so its launches cannot have them either
-        # This job sends their notifications for them.
+
+    # Notification URLs are secrets that the command does not get, so this job sends its launches' notifications.
+    notify_rules = context.fields.pop("notify")
+    if notify_rules:
         context.options[NOTIFYING_JOB] = job
-    if plan.nnodes > 1:  # the nodes may share no file system
-        # So each node derives the same token from the plan's key, instead of reading it from a file.
+
+    if plan.nnodes > 1:
+        # The nodes of a launch need one token, but may share no file system. So each derives it from the plan's key.
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
     if not spec.once_per_node and (spec.placement.spares or spec.nodes_min < spec.nodes_max):
         warning = "placement.spares and a range of nodes do not apply to this launch, which keeps its nodes"
@@ -103,7 +106,7 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
         "is_program": spec.once_per_node or (context.is_job_file and not is_script),
         "is_typed": spec.is_typed_command,
         "variables": user_variables if spec.once_per_node else None,
-        "seeding": [name for name in ("PYTHONHASHSEED",) if spec.once_per_node and name not in typed_env],
+        "seeding": ["PYTHONHASHSEED"] if spec.once_per_node and "PYTHONHASHSEED" not in typed_env else [],
     }
     return json.dumps(description)
 

@@ -65,7 +65,12 @@ class ConvertedBlock:
         """Return the last messages, oldest first."""
         last: list[str] = []
         for text in reversed(self.texts):
-            last[:0] = text[-LAST_LINES:] if isinstance(text, list) else text.rsplit("\n", LAST_LINES + 1)[:-1]
+            if isinstance(text, list):
+                last = text[-LAST_LINES:] + last
+            else:
+                # Split off only as many lines as are needed, and drop the empty string after the final newline.
+                lines = text.rsplit("\n", LAST_LINES + 1)[:-1]
+                last = lines + last
             if len(last) >= LAST_LINES:
                 break
         return last[-LAST_LINES:]
@@ -122,11 +127,12 @@ class LineSplitter:
         `data` is complete lines, the stream's last line, or (if not `whole`) the start of an overlong line. Timestamps
         are no later than the next marker's and no earlier than `newest`, the previous line's.
         """
-        block = ConvertedBlock(newest=newest if newest - at < _CLOCK_SET_BACK_S else at)
+        block = _start_block(newest, at)
         for begin, end, printed_by in self._stretches(data):
             block.newest = max(block.newest, min(at, printed_by))
             stretch = data[begin:end] if end - begin < len(data) else data
-            if self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n"):
+            is_single_line = self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n")
+            if is_single_line:
                 # A message of zrun may begin in the middle of the script's line, and gets a line of its own.
                 *interrupted, last = split_at_messages(stretch)
                 for line in filter(None, interrupted):
@@ -138,7 +144,7 @@ class LineSplitter:
 
     def bar(self, data: bytes, at: float, redactor: Redactor, *, newest: float = 0.0) -> ConvertedBlock:
         """Convert only the latest update of a progress bar. `data` ends with a carriage return and has no newline."""
-        block = ConvertedBlock(newest=newest if newest - at < _CLOCK_SET_BACK_S else at)
+        block = _start_block(newest, at)
         block.newest = max(block.newest, at)
 
         text, marks = strip_marks(data)
@@ -224,11 +230,11 @@ class LineSplitter:
         if line.startswith(b"\x1e"):
             self.follow_marks(marks)
 
-        # The rest of an overlong line is dropped, and so is a line that consists only of markers.
+        is_overlong = not whole and not has_newline
         if self.cutting:
-            self.cutting = not (whole or has_newline)
-        elif text or not marks:
-            is_overlong = not whole and not has_newline
+            # This is more of a line that was cut. Drop it, and go on dropping unless the line ends here.
+            self.cutting = is_overlong
+        elif text or not marks:  # keep an empty line, but not one that consists only of markers
             if is_overlong:
                 self.cutting = True
                 text += _CUT_NOTE % len(text)
@@ -252,6 +258,13 @@ class LineSplitter:
         block.texts.append([parsed.msg])
         if parsed.level in ALERT_LEVELS:
             block.alerts.append(Alert(block.newest, parsed.level, [parsed.msg], 1))
+
+
+def _start_block(previous_line_at: float, now: float) -> ConvertedBlock:
+    """Return an empty block whose timestamps continue from the previous line's, unless the clock has been set back."""
+    if previous_line_at - now < _CLOCK_SET_BACK_S:
+        return ConvertedBlock(newest=previous_line_at)
+    return ConvertedBlock(newest=now)
 
 
 def _redact_fields(fields: str, redactor: Redactor) -> str | None:

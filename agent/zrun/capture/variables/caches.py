@@ -9,7 +9,7 @@ from typing import Any, Final
 
 Call = tuple[Any, ...]
 """The arguments of one call. `f(1, 2)` is `(1, 2)`, and `f(1, size=3)` is `(1, ..., "size", 3)`, with an Ellipsis."""
-_OF_CACHE: Final = frozenset({"_lru_cache_wrapper", "_lru_list_elem"})
+_CACHE_CLASSES: Final = frozenset({"_lru_cache_wrapper", "_lru_list_elem"})
 """The classes that implement the cache. They appear among its referents, but are no entries."""
 
 
@@ -22,7 +22,7 @@ def entries_of(cache: Any) -> list[tuple[Call, Any]]:
     referents = [
         referent
         for referent in gc.get_referents(cache)
-        if not (type(referent) is type and referent.__name__ in _OF_CACHE)
+        if not (type(referent) is type and referent.__name__ in _CACHE_CLASSES)
     ]
     if cache.cache_info().maxsize is None:
         # An unbounded cache keeps its entries in a dict. Its other dict has its attributes.

@@ -135,7 +135,9 @@ class FaultInjector:
 
     def _claim(self, fault: InjectedFault, step: int, **where: Any) -> bool:
         """Record that the fault fires, and return whether this is its first time in the drill."""
-        is_first = self._drill.comes(fault.number, attempt=self._rank.attempt, step=step, rank=self._rank.rank, **where)
+        is_first = self._drill.mark_fired(
+            fault.number, attempt=self._rank.attempt, step=step, rank=self._rank.rank, **where
+        )
         if is_first:
             print(f"zrun: injected fault: {fault.kind} at step {step}", flush=True)
         return is_first

@@ -21,6 +21,8 @@ from zrun.restart.verify.optimizer_state import Sample
 
 _FOLDER: Final = "weights"
 _KEPT_CORRECTIONS: Final = 2
+_FREE_SPACE_FACTOR: Final = 8
+"""A correction needs this many times its size free, to leave room for the next checkpoint with its optimizer state."""
 
 
 @dataclass
@@ -73,14 +75,18 @@ class References:
 
     def read(self, save: SaveId) -> Reference | None:
         """Return this rank's reference, or else that of another rank."""
-        path = next(filter(None, (self._find(save, rank, ".json") for rank in (self._rank, 0, "*"))), None)
+        path = self._find(save, self._rank, ".json") or self._find(save, 0, ".json") or self._find(save, "*", ".json")
+        if path is None:
+            return None
         try:
-            stored = json.loads(path.read_bytes()) if path else None
+            stored = json.loads(path.read_bytes())
         except ValueError:  # the node crashed before the data reached its disk
             return None
-        return stored and Reference(
-            **{member.name: stored[member.name] for member in fields(Reference) if member.name in stored}
-        )
+        if not stored:
+            return None
+
+        known_fields = {member.name: stored[member.name] for member in fields(Reference) if member.name in stored}
+        return Reference(**known_fields)
 
     def keep_only(self, saves: Collection[SaveId]) -> None:
         """Delete the references that this process has written for any other saves."""
@@ -95,8 +101,8 @@ class References:
         self.drop_corrections(keep=_KEPT_CORRECTIONS - 1)
         path = self._path(save, ".pt")
         temporary = self._path(save, ".tmp")
-        if shutil.disk_usage(path.parent).free < 8 * sum(tensor.nbytes for tensor in tensors.values()):
-            return  # the next checkpoint needs the space, and it has the optimizer's state too
+        if shutil.disk_usage(path.parent).free < _FREE_SPACE_FACTOR * sum(tensor.nbytes for tensor in tensors.values()):
+            return
         try:
             torch.save({name: tensor.detach() for name, tensor in tensors.items()}, temporary)
             self._corrections.append(temporary.replace(path))

@@ -140,9 +140,12 @@ class Attributes:
                 continue
             if key in metric_states:
                 may_be_state = True
-            elif is_module:  # wrappers and engines put attributes of their own on any module
-                is_named = key in self._named or key in names.script
-                may_be_state = is_named and (bool(names.script) or type(value) in digests.SCALARS)
+            elif is_module:
+                # Wrappers and engines put attributes of their own on any module, so the script must mention this one.
+                # On a stock module such as nn.Dropout, only a scalar counts, like a `p` that a callback changes.
+                is_mentioned = key in self._named or key in names.script
+                is_script_module = bool(names.script)
+                may_be_state = is_mentioned and (is_script_module or type(value) in digests.SCALARS)
             else:
                 may_be_state = key not in names.framework or holds_tensors(value)
             if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
@@ -190,9 +193,12 @@ class Attributes:
 
         if self._addresses is None:
             self._addresses = set(map(address, self._known.values())) - {0}
-        # The address 0 means that a tensor has no memory. A larger tensor with a `grad_fn` is an activation.
-        freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
-        return freed or address(value) in self._addresses or (value.grad_fn is not None and value.numel() > 1)
+        # The address 0 means that a tensor has no memory.
+        is_freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
+        if is_freed or address(value) in self._addresses:
+            return True
+        # An activation is computed anew in each step. A scalar with a `grad_fn` may be state, such as a sum of losses.
+        return value.grad_fn is not None and value.numel() > 1
 
     def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:
         """Return a module's parameters and buffers by name, without those that another component saves."""
@@ -250,13 +256,18 @@ class AttributeSurvey(Fingerprinter):
         owner = entry.value
         is_root = entry.holder is None
 
-        if self._is_outside_module(entry) and (_metric_states(owner) or is_user_module(type(owner).__module__)):
+        # A metric or a module of the user's own that is no part of a model, such as one that a callback holds.
+        is_extra_module = self._is_outside_module(entry) and (
+            _metric_states(owner) or is_user_module(type(owner).__module__)
+        )
+        if is_extra_module:
             if self._is_late(entry.path, owner):
-                return None  # a restart cannot build a module
+                return None  # a restart would lack it, and cannot build a module from its attributes
         elif not is_root and not rules.is_owner(owner):
+            # The walk ends here. If nothing saves the object, `zrun describe` lists it as seen only in part.
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
             if is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
-                self.opaque[entry.path] = owner  # `zrun describe` lists these as seen only in part
+                self.opaque[entry.path] = owner
             return None
 
         if is_stateful(owner) and not self._is_built_from_attributes(entry):

@@ -51,33 +51,30 @@ class EngineState:
         """Add the engines' optimizers and schedulers, once each, whether or not the script has passed them too."""
         for path, adapter in self.adapters.items():
             if (optimizer := adapter.optimizer()) is not None:
+                # If the script has passed this optimizer or a wrapper of it, the engine's takes over that name.
                 passed_names = [
                     name for name, candidate in optimizers.items() if _is_same_optimizer(candidate, optimizer)
                 ]
-                optimizers[passed_names[0] if passed_names else _free_name("optimizer", path, optimizers)] = optimizer
+                key = passed_names[0] if passed_names else _free_name("optimizer", path, optimizers)
+                optimizers[key] = optimizer
+
             scheduler = adapter.scheduler()
             if scheduler is not None and not any(candidate is scheduler for candidate in stateful.values()):
                 stateful[_free_name("scheduler", path, stateful)] = scheduler
 
     def check_supported(self, components: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a model or another component has state that no adapter describes."""
-        candidates = list(components.items())
+        # The components, and the modules and parameters outside the engines, each with its component's name.
+        undescribed = list(components.items())
         for component, model in self._models.items():
-            engine_module_ids = {
-                id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()
-            }
-            for module in (part for part in model.modules.values() if id(part) not in engine_module_ids):
+            for module in _modules_outside_engines(model):
                 parameters = list(module.parameters(recurse=False))
-                candidates += [(component, part) for part in (module, *parameters)]
-                for mark, engine in _MANAGED_BY.items():
-                    if any(mark in vars(parameter) for parameter in parameters):
-                        raise unsupported(
-                            f"{component} without the {engine} wrapper that manages its parameters",
-                            "pass the engine or wrapper to Session, not the module inside it",
-                        )
+                _check_not_managed(component, parameters)
+                undescribed += [(component, part) for part in (module, *parameters)]
 
-        # One value of each class is enough.
-        for name, value in {type(value): (name, value) for name, value in candidates}.values():
+        # `needs_adapter` looks only at the class, so one value of each class is enough.
+        example_by_class = {type(value): (name, value) for name, value in undescribed}
+        for name, value in example_by_class.values():
             if needs_adapter(value):
                 raise unsupported(f"{name}, which uses {type(value).__module__}.{type(value).__qualname__}")
 
@@ -88,8 +85,12 @@ class EngineState:
 
     def partitions(self, optimizer: Optimizer) -> Sequence[Sequence[Partition | torch.Tensor]] | None:
         """Return what the optimizer updates, group by group, or None if these are all ordinary parameters."""
-        if id(optimizer) in self._masters or not self.weights:
-            return self._masters.get(id(optimizer))
+        if id(optimizer) in self._masters:
+            return self._masters[id(optimizer)]
+        if not self.weights:
+            return None
+
+        # Without master weights, the optimizer's "parameters" may be the engine's flat tensors themselves.
         groups = [
             [self.weights.get(id(parameter), parameter) for parameter in group["params"]]
             for group in optimizer.param_groups
@@ -108,11 +109,17 @@ class EngineState:
         return sum(sizes.values())
 
     def load_masters(self, source: CheckpointReader, skip: frozenset[str]) -> None:
-        """Load the master weights, or derive them from the weights if the checkpoint has none."""
+        """Load the master weights, or derive them from the weights if the checkpoint has none.
+
+        `skip` names the components, such as `model`, and the tensors, such as `model/head.weight`, to leave alone.
+        """
         for name, tensor, segment in self._master_segments():
-            if name not in skip and name.partition("/")[0] not in skip:
-                for shard in shards_of(f"master/{name}" if source.has(f"master/{name}") else name, tensor, segment):
-                    fill_converted(source, shard)
+            component = name.partition("/")[0]
+            if name in skip or component in skip:
+                continue
+            saved_name = f"master/{name}" if source.has(f"master/{name}") else name
+            for shard in shards_of(saved_name, tensor, segment):
+                fill_converted(source, shard)
 
     def _master_segments(self) -> Iterator[tuple[str, torch.Tensor, Segment]]:
         """Yield each parameter's name, the flat tensor with its master weights, and its segment of that tensor."""
@@ -146,6 +153,21 @@ def fill_converted(source: CheckpointReader, shard: Shard) -> None:
     source.fill(replace(shard, local=staged))
     if staged is not shard.local:
         shard.local.copy_(staged)
+
+
+def _modules_outside_engines(model: ModuleIndex) -> list[torch.nn.Module]:
+    engine_module_ids = {id(module) for adapter in model.adapters.values() for module in adapter.engine.modules()}
+    return [module for module in model.modules.values() if id(module) not in engine_module_ids]
+
+
+def _check_not_managed(component: str, parameters: Sequence[torch.Tensor]) -> None:
+    """Raise CheckpointError if these parameters belong to an engine, which the script must then have left out."""
+    for mark, engine in _MANAGED_BY.items():
+        if any(mark in vars(parameter) for parameter in parameters):
+            raise unsupported(
+                f"{component} without the {engine} wrapper that manages its parameters",
+                "pass the engine or wrapper to Session, not the module inside it",
+            )
 
 
 def _is_same_optimizer(optimizer: Any, inner: Optimizer) -> bool:

@@ -36,7 +36,8 @@ class SnapshotOverlap:
         self._train_state = train_state
         # An error switches overlap off, with a warning. A device error needs none: the script's next call raises it.
         self._guard = Guard("overlapping snapshots", lambda text: None if device_error_code(text) else warn(text))
-        self._tried = not wanted
+        self._may_open = wanted
+        """Whether opening the side stream is yet to be tried. That happens only once."""
         self._stream: SideStream | None = None
         self._patches: Patches | None = None
         self._step_end: Any = None
@@ -51,8 +52,8 @@ class SnapshotOverlap:
 
     def prepare(self, device: torch.device | None) -> Overlap | None:
         """Return how the snapshot that is about to be taken may overlap, if at all."""
-        if not self._tried and device is not None and self._train_state.optimizers:
-            self._tried = True
+        if self._may_open and device is not None and self._train_state.optimizers:
+            self._may_open = False
             self._guard.wrap(self._open)(device)
         if self._stream is None or self._guard.disabled:
             return None

@@ -292,11 +292,15 @@ class Session:
         """
         loop = self._loop
         # The share is this rank's part of the global batch, and its parts are the micro-batches. Only a Loader has one.
-        share = self._loop.share
-        if share is None or len(share.parts) == 1:
-            # A Loader with `micro_batch` yields a list even for a single micro-batch, which is unwrapped here.
-            yield batch[0] if share is not None and batch is share.parts else batch
+        share = loop.share
+        if share is None:
+            yield batch
             return
+        if len(share.parts) == 1:
+            # With `micro_batch`, `steps()` has yielded the list `share.parts`. Without, it has yielded the only part.
+            yield batch[0] if batch is share.parts else batch
+            return
+
         if not isinstance(batch, list) or len(batch) != len(share.parts):
             raise UsageError("micro() requires the batch that steps() yielded")
         batch_weight = loop.weight

@@ -78,9 +78,10 @@ class ModelFiles:
             with suppress(OSError), path.open("rb") as file:
                 # Read the shard's rows whole, since they are consecutive in the file, and then cut the other axes.
                 row_elements = math.prod(shard.shape[1:])
-                part = _read(file, entry, shard.offsets[0] * row_elements, shard.local[0] * row_elements).view(
-                    -1, *shard.shape[1:]
-                )
+                first_row = shard.offsets[0]
+                row_count = shard.local[0]
+                part = _read(file, entry, first_row * row_elements, row_count * row_elements)
+                part = part.view(-1, *shard.shape[1:])
                 for axis in range(1, len(shard.shape)):
                     part = part.narrow(axis, shard.offsets[axis], shard.local[axis])
                 content = part.to(via).to(shard.dtype).contiguous()
@@ -93,7 +94,8 @@ class ModelFiles:
         return {Path(path): list(_read_entries(Path(path)).values()) for path in self.paths}
 
     def _candidates(self, shard: FrozenShard) -> list[_Candidate]:
-        place = shard[1:]
+        """Return the tensors that have the shard's HEAD. Many layers are sharded alike, and share one search."""
+        place = (shard.dtype, shard.shape, shard.offsets, shard.local)
         if place not in self._by_head:
             by_head: dict[str, list[_Candidate]] = {}
             for head, candidate in self._read_heads(shard):

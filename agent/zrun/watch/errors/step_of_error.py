@@ -40,8 +40,10 @@ def describe_step(rank: RankContext) -> dict[str, Any]:
         step -= 1
 
     if training is None or not completed:
-        # A later attempt may have loaded a checkpoint whose step zrun learns only at the first update.
-        return {"step": step, "in_first_step": not step and has_batch and rank.attempt == 1}
+        # Before the first update, only a batch shows that the set-up is over. In a later attempt that need not be
+        # step 1: the script may have loaded a checkpoint, whose step zrun learns only at the first update.
+        in_first_step = not step and has_batch and rank.attempt == 1
+        return {"step": step, "in_first_step": in_first_step}
 
     if step > completed and _is_in_step(rank, training, has_batch=has_batch):
         return {"step": step}

@@ -44,7 +44,7 @@ class ReadAhead:
     def __init__(self, name: str) -> None:
         self.ahead: int | None = None
         """None until it is known."""
-        self.dropped = 0
+        self.batches_to_skip = 0
         """How many more batches the caller reads only to skip them."""
         self.name = name
         """The name of the pass in the record of batches."""
@@ -60,8 +60,8 @@ class ReadAhead:
         `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates, so
         a read with the same value as the previous one belongs to the same burst.
         """
-        if self.dropped:
-            self.dropped -= 1
+        if self.batches_to_skip:
+            self.batches_to_skip -= 1
             return []
 
         self._recent.append(batch)
@@ -116,7 +116,7 @@ def learn_from_caller(reader: ReadAhead) -> None:
         reader.ahead = 0
     elif caller == ("accelerate.data_loader", "__iter__"):
         reader.ahead = 1
-        reader.dropped = getattr(frame.f_locals.get("self"), "skip_batches", 0)
+        reader.batches_to_skip = getattr(frame.f_locals.get("self"), "skip_batches", 0)
     elif caller == ("accelerate.data_loader", "_fetch_batches"):
         # With Accelerate's `dispatch_batches`, rank 0 reads for all ranks, so a read does not tell what this rank gets.
         # With a value beyond the batches that ReadAhead remembers, `received` returns none.

@@ -140,8 +140,8 @@ def _service_router(gateway: Gateway) -> APIRouter:
     return router
 
 
-def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
-    """Return the routes that begin and end a browser's session. `wrong` counts the invalid tokens."""
+def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
+    """Return the routes that begin and end a browser's session."""
     router = APIRouter(route_class=DocumentedRoute)
 
     @router.get("/login", include_in_schema=False)
@@ -163,7 +163,7 @@ def login_router(keys: Keys, wrong: AuthRateLimiter) -> APIRouter:
         is_form = request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded")
         session = keys.new_session(_parse_token(await request.body(), is_form=is_form), time.time())
         if session is None:
-            retry_after_s = wrong.record_failure(
+            retry_after_s = rate_limiter.record_failure(
                 request.client.host if request.client else "", "wrong token for the dashboard"
             )
             if retry_after_s:

@@ -86,7 +86,9 @@ class JobViews:
             return
         nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
         blocks = [
-            NodeRows(node_entry.node, node_entry.block(job.job, job.attempt), max(0.0, now - node_entry.came))
+            NodeRows(
+                node_entry.node, rows=node_entry.block(job.job, job.attempt), heard_s=_report_age_s(node_entry, now)
+            )
             for node_entry in nodes
         ]
         self.standstill.look(job, now, motion(blocks), self.series.steps_per_s)
@@ -179,7 +181,8 @@ class JobViews:
         """Fill in the journal's timestamps. The view may list only the latest attempts and incidents."""
         attempts = view["attempts"]
         incidents = view["incidents"]
-        for attempt, record in zip(attempts, self._job.attempts[-len(attempts) or None :], strict=True):
+        listed_records = self._job.attempts[-len(attempts) :]
+        for attempt, record in zip(attempts, listed_records, strict=True):
             attempt["at"] = self.walls.get(record.ordered_at, attempt["at"])
         for incident in incidents:  # by id: the view omits healthy pauses
             incident_record = self._job.incidents[incident["id"] - 1]
@@ -218,9 +221,12 @@ class JobViews:
         report = node_entry.job(job)
         report_with_rows = node_entry.last(job)
         over = self._job.over
-        shown_report = report
-        if over and report is None:  # the node has released the job
-            shown_report = report_with_rows
+        is_released = over and report is None  # the node no longer reports on the job
+        shown_report = report_with_rows if is_released else report
+
+        total_steps = report.total_steps if report else 0
+        if not total_steps and report_with_rows:
+            total_steps = report_with_rows.total_steps
 
         # A rank's account says on what it has spent its time.
         timed_report = report_with_rows if over else report
@@ -228,11 +234,10 @@ class JobViews:
 
         return LiveNode(
             accounts=accounts,
-            heard_s=max(0.0, now - node_entry.came),
+            heard_s=_report_age_s(node_entry, now),
             connected=node_entry.connected,
             rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
-            total_steps=(report.total_steps if report else 0)
-            or (report_with_rows.total_steps if report_with_rows else 0),
+            total_steps=total_steps,
             metrics=shown_report.metrics if shown_report else {},
             phase_names=node_entry.phase_names(job),
             warnings=shown_report.warnings if shown_report else (),
@@ -249,3 +254,8 @@ class JobViews:
             mirrored=report.mirrored if report else 0,
             memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
         )
+
+
+def _report_age_s(node_entry: NodeEntry, now: float) -> float:
+    """Return how long ago the node's latest report came."""
+    return max(0.0, now - node_entry.came)

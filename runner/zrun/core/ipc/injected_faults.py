@@ -73,22 +73,22 @@ class Drill:
         return Path(self.baseline, self.trace(1, rank).name)
 
     @property
-    def came(self) -> Path:
+    def fired_dir(self) -> Path:
         """The directory in which N.json records when and where fault N fired."""
         return Path(self.folder) / "came"
 
     def has_fired(self, number: int) -> bool:
-        return (self.came / f"{number}.json").exists()
+        return (self.fired_dir / f"{number}.json").exists()
 
     def fired_in(self, number: int) -> int:
         """Return the attempt in which the fault has fired, or 0."""
-        return int(read_json(self.came / f"{number}.json").get("attempt", 0))
+        return int(read_json(self.fired_dir / f"{number}.json").get("attempt", 0))
 
-    def comes(self, number: int, **where: Any) -> bool:
+    def mark_fired(self, number: int, **where: Any) -> bool:
         """Record that fault `number` fires now. Return False if it has already fired. Raises OSError."""
         try:
             atomic_files.create_exclusive(
-                self.came / f"{number}.json", json.dumps({"at": time.time(), **where}).encode() + b"\n"
+                self.fired_dir / f"{number}.json", json.dumps({"at": time.time(), **where}).encode() + b"\n"
             )
         except FileExistsError:
             return False

@@ -72,13 +72,13 @@ class Supervisor(Supervision[Child]):
         coordinator = Child("coordinator", log_path(folder, "coordinator"))
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
         self.replaces = replaces
-        self.on_term = "" if term_stops else "preempt"
+        self._term_request = "" if term_stops else "preempt"
         """What SIGTERM asks of the coordinator: "preempt" or "stop". If it is empty, Slurm is asked at the signal."""
         # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
         self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command
         self.agent_command = agent_command
-        self.preempt_due: float | None = None
+        self._term_request_due: float | None = None
         """When to send the request for a SIGTERM. It is None before the signal, and infinite once it was sent."""
         self._waker = Waker()
         """Continues a child that a stray SIGSTOP has stopped."""
@@ -110,8 +110,8 @@ class Supervisor(Supervision[Child]):
     def _on_term(self) -> None:
         if self._final():
             self.hurry = True  # the loop then dismisses the coordinator, which would otherwise wait for the viewer
-        elif self.preempt_due is None:
-            self.preempt_due = 0.0  # due at once; `wait` sends the request
+        elif self._term_request_due is None:
+            self._term_request_due = 0.0  # due at once; `wait` sends the request
 
     def collect_exits(self, now: float) -> None:
         for pid, code in reap():
@@ -150,24 +150,24 @@ class Supervisor(Supervision[Child]):
 
     def _send_term_request(self, now: float) -> None:
         """Send a pending preempt or stop request, retrying every second until the coordinator accepts it."""
-        if self.preempt_due is None or now < self.preempt_due:
+        if self._term_request_due is None or now < self._term_request_due:
             return
 
-        self.on_term = self.on_term or slurm_job.request_for_term()
+        self._term_request = self._term_request or slurm_job.request_for_term()
         try:
             with Target(self.folder.job, "", self.folder).client(timeout_s=2.0) as client:
-                client.send_command(self.folder.job, self.on_term, by="SIGTERM")
-            self.preempt_due = float("inf")
-            log(f"asked the coordinator to {self.on_term} the job")
+                client.send_command(self.folder.job, self._term_request, by="SIGTERM")
+            self._term_request_due = float("inf")
+            log(f"asked the coordinator to {self._term_request} the job")
         except UsageError as error:
-            self.preempt_due = float("inf")
-            log(f"there is nothing left to {self.on_term}: {error}")
+            self._term_request_due = float("inf")
+            log(f"there is nothing left to {self._term_request}: {error}")
         except ZrunError as error:
-            self.preempt_due = time.monotonic() + 1.0
-            log(f"cannot {self.on_term} the job yet: {error}")
+            self._term_request_due = time.monotonic() + 1.0
+            log(f"cannot {self._term_request} the job yet: {error}")
 
     def wait(self, until: float) -> None:
-        """Send a pending preempt request and run the checks that are due. Then sleep until a signal or a deadline."""
+        """Send a pending request for SIGTERM, and run the due checks. Then sleep until a signal or a deadline."""
         self._send_term_request(time.monotonic())
         if self._lost_nodes is not None:
             if time.monotonic() >= self._lost_nodes.due:
@@ -177,8 +177,8 @@ class Supervisor(Supervision[Child]):
         now = time.monotonic()
         self._continue_stopped_children(now)
         deadlines = [until, self._waker.due]
-        if self.preempt_due is not None:
-            deadlines.append(self.preempt_due)
+        if self._term_request_due is not None:
+            deadlines.append(self._term_request_due)
         if self.agent.adopted or self.coordinator.adopted:
             deadlines.append(now + ADOPTED_POLL_S)  # an adopted process sends us no SIGCHLD
 

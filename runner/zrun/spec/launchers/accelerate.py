@@ -86,7 +86,8 @@ def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
     # Without a configuration, Accelerate starts several processes wherever it finds several GPUs.
     # If the job is for other nodes, this machine's answer therefore says nothing.
     depends_on_gpus = translation.for_other_nodes and processes > 1 and not answer["configured"]
-    if not (answer["distributed"] or options["cpu"] or options.get("use_cpu") or depends_on_gpus):
+    may_start_several = answer["distributed"] or options["cpu"] or options.get("use_cpu") or depends_on_gpus
+    if not may_start_several:
         translation.set("nproc_per_node", "1")
         if processes > 1:
             translation.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")

@@ -139,8 +139,9 @@ class Pairing:
         self.pairs[index] = Pair(value, view)
         self._paired_ids.add(id(value))
         if saved_parts := node.get("parts"):
-            live = parts.follow(value, (route for _, route in saved_parts))
-            self._parts.update(zip((part for part, _ in saved_parts), live, strict=True))
+            live_parts = parts.follow(value, (route for _, route in saved_parts))
+            for (part_index, _), live_part in zip(saved_parts, live_parts, strict=True):
+                self._parts[part_index] = live_part
 
     def _can_take(self, node: Node, view: View) -> bool:
         """Return whether a live value of the right kind and shape may stand for the node."""

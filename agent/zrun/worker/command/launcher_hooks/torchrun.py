@@ -39,13 +39,17 @@ def hook(hooks: Patches) -> None:
     def launch_agent(
         original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], *more: Any, **named: Any
     ) -> Any:
+        # Once zrun has declined a launch of this process, it leaves the launcher alone.
+        if declined_launches:
+            return original(config, entrypoint, args, *more, **named)
+
         status = None
-        if not declined_launches and (isinstance(entrypoint, str) or _is_run_path(entrypoint)):
+        if isinstance(entrypoint, str) or _is_run_path(entrypoint):  # a program or a script, and not a function
             for check in before_launch:
                 check()
             with Guard("the take-over of this launch", warn):
                 status = _take_over(config, entrypoint, list(map(str, args)))
-        elif not declined_launches and CommandFolder.from_env():
+        elif CommandFolder.from_env():  # zrun has started this command, so say why these ranks are not watched
             stand_in.report_escape("its ranks run a function, not a script", sys.argv)
 
         # None means that zrun has not run the launch. Otherwise, raise or return as torch's function would have.
@@ -118,8 +122,8 @@ def _describe_launch(config: Any, entrypoint: Any, arguments: list[str]) -> Laun
         "max-restarts": config.max_restarts,
         "local-addr": config.local_addr,
         "log-dir": getattr(logs, "_root_log_dir", None),
-        "redirects": _streams(getattr(logs, "_redirects", 0)),
-        "tee": _streams(getattr(logs, "_tee", 0)),
+        "redirects": _format_streams(getattr(logs, "_redirects", 0)),
+        "tee": _format_streams(getattr(logs, "_tee", 0)),
         "local-ranks-filter": ",".join(map(str, sorted(filters))),
         "signals-to-handle": _added_signals(getattr(config, "signals_to_handle", "")),
         "numa-binding": getattr(affinity, "value", None),
@@ -134,7 +138,7 @@ def _describe_launch(config: Any, entrypoint: Any, arguments: list[str]) -> Laun
     return with_program(words, [entrypoint, *arguments])
 
 
-def _streams(selection: Any) -> str:
+def _format_streams(selection: Any) -> str:
     """Format a value of `--redirects` or `--tee`: "3" for both streams of all ranks, or "0:1,1:2" rank by rank."""
     if isinstance(selection, dict):
         return ",".join(f"{rank}:{int(streams)}" for rank, streams in selection.items())

@@ -70,11 +70,12 @@ def doctor(
 
     Takes a few seconds: it imports torch and tests writes and file locks where the runs are stored.
     """
-    if all_reduce and not (nodes or coordinator):
+    on_cluster = bool(nodes or coordinator)
+    if all_reduce and not on_cluster:
         raise UsageError("--all-reduce tests the nodes of a coordinator", "add --nodes")
     if overrides and not gpu:
         raise UsageError("--set changes the jobs of the GPU check", "add --gpu")
-    if gpu and (nodes or coordinator or only_hooks):
+    if gpu and (on_cluster or only_hooks):
         raise UsageError("--gpu tests this machine", "run it on the node, without --nodes, --coordinator or --hooks")
     if env_files and file is None:
         raise UsageError("--env-file sets the variables of a job", "add its FILE")
@@ -85,8 +86,11 @@ def doctor(
 
         job = load_with_env_files(file, env_files)
         run_dir = run_dir or file.absolute().parent / "runs"
-    # The folder whose writes and locks are tested. This machine's ./runs is no default for other nodes.
-    runs_folder = "" if run_dir is None and (nodes or coordinator) else str((run_dir or Path("runs")).absolute())
+    if run_dir is None and not on_cluster:  # this machine's ./runs is no default for other nodes
+        run_dir = Path("runs")
+    # The folder whose writes and locks are tested, if any.
+    runs_folder = "" if run_dir is None else str(run_dir.absolute())
+
     if gpu:
         return _check_gpus(job, runs_folder, overrides, as_json=as_json)
 
@@ -106,7 +110,7 @@ def doctor(
 
     address = coordinator or env.get(env.COORDINATOR)
     # `facts` maps each node's name to what its probe has found. This machine has the name "".
-    if nodes or coordinator:
+    if on_cluster:
         facts, silent_nodes = _probe_nodes(address, python, workdir, runs_folder)
     else:
         from zrun.agent.launch.probe import probe_node
@@ -115,7 +119,7 @@ def doctor(
         silent_nodes = []
 
     checks = [check for node, node_facts in facts.items() for check in judge_node(node, node_facts)]
-    if nodes or coordinator:
+    if on_cluster:
         checks += compare_nodes(facts)
     checks += [
         CheckResult(
@@ -179,11 +183,12 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
         if not keep_logs:
             shutil.rmtree(scratch, ignore_errors=True)
 
-    settings = [*([f"disable_hooks={','.join(disabled)}"] if disabled else []), *overrides]
+    settings = list(overrides)
+    if disabled:
+        settings.insert(0, f"disable_hooks={','.join(disabled)}")
     # The report has all GPU checks, but of the machine's checks only those that are not OK.
-    results = [check for check in checks[:first_gpu_check] if check.weight is not Severity.OK] + checks[
-        first_gpu_check:
-    ]
+    machine_findings = [check for check in checks[:first_gpu_check] if check.weight is not Severity.OK]
+    results = machine_findings + checks[first_gpu_check:]
     anonymizer = _make_anonymizer(job, runs.variables, [folder, str(scratch), runs.spec.python or ""])
     report = format_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, results, anonymizer)
     file = _write_report(report)
@@ -248,11 +253,13 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
 
 def _show(checks: list[CheckResult]) -> None:
     """Print the checks, grouped by node. Those that belong to no node come first, without a heading."""
-    previous_node = None
-    for check in sorted(checks, key=lambda check: check.node):
-        if check.node != previous_node and (check.node or previous_node is not None):
-            console.put(f"\n{check.node}" if previous_node is not None else check.node)
+    previous_node = ""
+    for position, check in enumerate(sorted(checks, key=lambda check: check.node)):
+        if check.node != previous_node:
+            blank_line = "\n" if position else ""
+            console.put(f"{blank_line}{check.node}")
         previous_node = check.node
+
         word, style = _LABELS_AND_COLORS[check.weight]
         console.put(f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.clean(check.text)}")
         if check.way_out:

@@ -90,19 +90,12 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
             # Under srun, another task's exit may bring a SIGTERM, which must not replace our exit code.
             signals.protect_exit_code(folder.ended())
 
-        # A launch or a signal has ended the command early.
+        # `ended` has an exit code if a launch or a signal has asked to end the whole command early.
         if (end_code := folder.ended()) is not None:
             processes.end_command(ending_signal)
+            # This stores the status in each launch's run directory, so that the next command knows whether to resume.
             processes.close_launches(folder, end_code)
-            remarks = []
-            # A bare launcher has nothing left to run after its launch, but a shell script may.
-            has_rest = Path(spec.run[0]).name not in LAUNCHERS
-            if has_rest and child.returncode != 0:  # with 0, it has run to its end and has left a launch behind
-                remarks.append("the rest of the command was not run")
-            if end_code == Exit.PREEMPTED and not _has_advised(folder):
-                remarks.append("run the same command again to continue")
-            if remarks:
-                console.say(f"zrun: {'; '.join(remarks)}")
+            _explain_early_end(spec, folder, end_code, child.returncode)
             return -signal.SIGINT if end_code == Exit.INTERRUPTED else end_code
 
         if not folder.has_launched():
@@ -113,6 +106,18 @@ def _host(spec: JobSpec, runs_dir: Path) -> int:
         if status and folder.notes("trained"):  # the command has failed after a launch had finished and saved
             console.say(f"zrun: {processes.KEEP_FINISHED}")
         return status
+
+
+def _explain_early_end(spec: JobSpec, folder: CommandFolder, end_code: int, child_status: int | None) -> None:
+    remarks = []
+    # A bare launcher has nothing left to run after its launch, but a shell script may.
+    has_rest = Path(spec.run[0]).name not in LAUNCHERS
+    if has_rest and child_status != 0:  # with 0, the script has run to its end, with a launch in the background
+        remarks.append("the rest of the command was not run")
+    if end_code == Exit.PREEMPTED and not _has_advised(folder):
+        remarks.append("run the same command again to continue")
+    if remarks:
+        console.say(f"zrun: {'; '.join(remarks)}")
 
 
 def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[bytes]":
@@ -156,12 +161,17 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
     first_signal: int | None = None
     while True:
         for number in signals.wait(_POLL_S):
-            if number in _ENDING_SIGNALS:
-                first_signal = first_signal or number
-                if not folder.relay(number):
-                    folder.end(processes.status_after(number))
-                    # Signal 0 stands for none: Ctrl-C must not arrive twice.
-                    return 0, 0 if number == signal.SIGINT and _is_in_foreground() else number
+            if number not in _ENDING_SIGNALS:
+                continue
+            first_signal = first_signal or number
+            if folder.relay(number):
+                continue  # the running launches have got the signal, so wait for them to stop
+
+            # No launch is running, so end the command at once.
+            folder.end(processes.status_after(number))
+            if number == signal.SIGINT and _is_in_foreground():
+                return 0, 0  # the terminal has sent Ctrl-C to the command too, and it must not arrive twice
+            return 0, number
 
         # This collects the command's orphans too, and so has to fill in what `child.poll()` would.
         for pid, status in reap():

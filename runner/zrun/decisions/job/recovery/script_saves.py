@@ -34,28 +34,28 @@ class Use(StrEnum):
     """The script has accepted none of zrun's values for its resume option."""
 
 
-def use_of_script_save(job: Job, save: ScriptSaved) -> Use:
+def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
     """Return what a restart would do with this save, judging by the newest attempt since then that shows it."""
     for attempt in reversed(job.attempts):
-        if attempt.number < save.attempt:
+        if attempt.number < event.attempt:
             break
         if attempt.started_over:
             return Use.IGNORED
         failures = job.incidents[attempt.incident - 1].failures if attempt.incident is not None else []
         if any(failure.code == ErrorCode.OPTION_EXHAUSTED for failure in failures):
             return Use.REFUSED
-        if has_loaded_since(attempt, save):
+        if has_loaded_since(attempt, event):
             return Use.LOADED
 
     # No attempt shows it, so go by whether zrun knows how to make the script load the save.
-    return Use.LOADED if save.save.resumable else Use.UNKNOWN
+    return Use.LOADED if event.save.resumable else Use.UNKNOWN
 
 
-def has_loaded_since(attempt: AttemptRecord, save: ScriptSaved) -> bool:
+def has_loaded_since(attempt: AttemptRecord, event: ScriptSaved) -> bool:
     """Whether the attempt began after this save, and has resumed from a checkpoint of the script."""
     # zrun's own state is a checkpoint (`resumed_from`), or a snapshot in the memory of this node or of a peer.
     is_from_zrun = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}
-    return bool(attempt.resumed_step) and not is_from_zrun and attempt.number > save.attempt
+    return bool(attempt.resumed_step) and not is_from_zrun and attempt.number > event.attempt
 
 
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
@@ -82,13 +82,15 @@ def hold_s(context: EventContext, within_s: float) -> float:
     preemption with at least 44 s left (`within_s`).
     """
     job = context.job
-    last = context.job.script_save
+    last = job.script_save
     if last is None or last.attempt != job.attempt or not last.save.next_s:
         return 0.0
 
     wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
-    trains = job.stage in TRAINING or (job.pending_stop is not None and job.pending_stop.hold_s > 0)
-    return wait_s if trains and 0 < wait_s <= within_s / 2 else 0.0
+    # Only a script that still trains will save. It also does so during a stop whose signal is being held back.
+    is_signal_held = job.pending_stop is not None and job.pending_stop.hold_s > 0
+    is_training = job.stage in TRAINING or is_signal_held
+    return wait_s if is_training and 0 < wait_s <= within_s / 2 else 0.0
 
 
 def script_checkpoint(job: Job) -> SavedStatus | None:
