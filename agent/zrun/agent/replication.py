@@ -93,6 +93,7 @@ class JobMirrors:
             return f"the neighbour of node {state.node} serves no snapshots" if snapshot else ""
 
         now = time.monotonic()
+        # A mirror frees the snapshots of all ranks but these: this node's own, and those of its sources.
         kept_ranks = set(state.record.workers).union(*(source.ranks for source in self._sources))
         mirrored_step = snapshot.step if snapshot else 0  # a node without a source must not lower the job's minimum
         wait_s = 0.0

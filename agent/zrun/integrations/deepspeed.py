@@ -51,7 +51,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def after_step(engine: Any, *_: Any, **__: Any) -> None:
         steps.after_step(vars(engine)[_STAND_IN])
 
-    # It runs once per accumulation cycle, even if the gradients overflow.
+    # DeepSpeed calls `_take_model_step` once per accumulation cycle, even if the gradients overflow.
     observers.observe("DeepSpeedEngine._take_model_step", before_step, after_step)
     observers.ignore_steps("DeepSpeedEngine._configure_optimizer")
     observers.observe("DeepSpeedEngine.eval", after=partial(eval_mode.on_eval, observers))

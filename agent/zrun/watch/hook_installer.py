@@ -91,7 +91,11 @@ def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleTyp
 
 
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
-    """Install all of a feature, or else nothing of it. A forked child is not monitored, and gets nothing."""
+    """Install all of a feature, or else nothing of it.
+
+    `rank.child` marks the context that a fork has inherited, which gets nothing. A worker that zrun watches has a new
+    context of its own.
+    """
     if not feature.installer or rank.child:
         return None
 

@@ -98,7 +98,7 @@ def _execute(code: CodeType, module: ModuleType) -> None:
 
 
 def _discard(_: object) -> None:
-    pass
+    """Drop a result, for a lambda that must return None."""
 
 
 def without_our_frames(error: BaseException) -> TracebackType | None:

@@ -76,7 +76,10 @@ startup failed.
 LEAD_LOST: Final = -1
 """Another coordinator became the leader; this one becomes a follower."""
 _IMPORT_SWITCH_INTERVAL_S: Final = 0.0002
-"""By default, the event loop would wait 5 ms for the importing thread after each system call."""
+"""Python's thread switch interval while a thread imports the API.
+
+With the default, the event loop would wait 5 ms for the GIL after each system call.
+"""
 
 RouterFactories = Sequence[Callable[[], "APIRouter"]]
 NOTICE_S: Final = 3.0
@@ -283,6 +286,7 @@ class Coordinator:
         """
         gateway = self.gateway
         server = self._server
+        # Feed the cluster's changes to the dashboard. `touch` marks a job as changed.
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
 
@@ -312,6 +316,7 @@ class Coordinator:
             for link in list(self.cluster.links.values()):
                 link.close("the coordinator is shutting down")
 
+        # Write the data of each job's charts, and then wait up to 5 s for all queued files to reach the disk.
         for record in self.cluster.jobs.values():
             record.series.save(self.cluster.clock.now(), over=True)
         self.cluster.write_queue.finish()
@@ -343,6 +348,7 @@ class Coordinator:
         interval_s = sys.getswitchinterval()
         sys.setswitchinterval(_IMPORT_SWITCH_INTERVAL_S)
         try:
+            # `long_lived_objects` spares the garbage collector from scanning what the imports create.
             with contextlib.nullcontext() if self.config.is_guest else long_lived_objects():
                 gateway.mount(await asyncio.to_thread(build))
         finally:
@@ -382,6 +388,8 @@ class Coordinator:
 
         while True:
             await asyncio.sleep(deleted_files.CHECK_S)
+            # On shared storage, the checks become rarer over time. But scripts tend to clear folders when they start
+            # or end, so return to frequent checks whenever the job's state changes.
             previous_states = states
             states = [job.state.state for job in self.cluster.jobs.values()]
             if states != previous_states:

@@ -71,6 +71,7 @@ class Difference:
 
 
 def _shorten(value: str | None) -> str:
+    """Cut a long value, unless that would save only a few characters."""
     text = str(value)
     return text if len(text) <= _SHOWN_CHARACTERS + 6 else f"{text[:_SHOWN_CHARACTERS]}…"
 

@@ -1,10 +1,11 @@
-"""Checks whether a launch that has finished can be passed over when its command is resumed.
+"""Checks whether a launch that has finished can be *passed over*, or skipped, when its command is resumed.
 
-The rest of the command may need what that launch has saved, so those files must still be there. The first node decides
-(command_part.py). It notes each pass in the run directory, and the other nodes follow that note.
+Say that a shell script runs `torchrun pretrain.py` and then `torchrun tune.py`, and is preempted during the second. The
+resumed script should skip the first launch. That is safe only if the files that it has saved are still there, which
+`EarlierLaunch.obstacle` checks.
 
-Each node keeps a *record* of the launch in the run directory (launch_record.py). In the old *format 1*, the record's
-file name had a digest of the command, `old_command`. Today the record itself holds the command, as its `caller`.
+The first node decides (command_part.py). It notes each skip in the run directory, and the other nodes follow that note.
+Each node also keeps its own *record* of the launch there (launch_record.py).
 """
 
 import os
@@ -67,11 +68,15 @@ class EarlierLaunch:
         return False
 
     def is_below(self, caller: Identity) -> bool:
-        """Whether the command `caller` has made this launch. In format 1, the file's name has proved that already."""
+        """Whether the command `caller`, such as `bash train.sh`, is the one that has made this launch."""
         if self.record.caller is None:
+            # A record in the old format is found by a digest of its command, so the command is known to match.
             return True
+
         # The record has only digests, salted with the run's id. `hidden` brings today's command into that form.
         differences = caller.hidden(self.folder.job).compare(self.record.caller)
+        # None means other settings or another number of words. Otherwise all words of the command line must match,
+        # whereas its environment variables may differ.
         return differences is not None and not differences.words
 
     def obstacle(self) -> str:
@@ -88,7 +93,7 @@ class EarlierLaunch:
         if replaced := next(self._replaced_checkpoints(), None):
             return f"{replaced} has been written since"
 
-        # The other nodes learn of a pass only through this directory. If they share it, each has a record here.
+        # The other nodes learn of a skip only through this directory. If they share it, each has a record here.
         node_count = len(last_attempt(read_verdict(self.folder))["nodes"])
         is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= node_count
         return "" if is_shared else "the nodes share no run directory"
@@ -96,7 +101,8 @@ class EarlierLaunch:
     def _replaced_checkpoints(self) -> Iterator[Path]:
         """Yield the launch's checkpoints that were written again after its end.
 
-        The members of a sweep may all save under one name, from which their command copies each result.
+        For example, the launches of a sweep may all save to `model.pt`, which their shell script copies after each.
+        If the first launch were skipped, the script would copy the model of a later one in its place.
         """
         for path in history.checkpoints(_written(self.folder)):
             with suppress(OSError):
@@ -104,6 +110,7 @@ class EarlierLaunch:
                     yield path
 
     def note_pass(self) -> None:
+        """Tell the other nodes that the launch is skipped. They notice that `count_passes` has grown."""
         with suppress(OSError):
             append_lines(self.folder.root / _PASSES, b"passed over\n")
 
@@ -112,7 +119,10 @@ class EarlierLaunch:
 
 
 def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunch | None:
-    """Return the launch that has used this run, if this node has a record of it in either format."""
+    """Return the launch that has used this run, if this node has a record of it.
+
+    `old_command` is the digest of the command, which was part of the record's file name in the old format.
+    """
     for path in (launch_record.locate(folder, node), launch_record.locate(folder, node, old_command)):
         if (record := launch_record.read(path)) is not None:
             return EarlierLaunch(folder, path, record)
@@ -128,7 +138,9 @@ def _written(folder: RunFolder) -> history.Files:
 def saved_files(folder: RunFolder) -> list[str]:
     """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
     files = {str(path) for path in _written(folder)}
-    # Rank 0's record maps the training's files to their digests, and its output folder to the marker OUTPUT.
+
+    # Rank 0 lists the training's source files with their digests. A framework's output folder is in that list too,
+    # with the marker OUTPUT in the place of a digest.
     recorded = sources.read(sources.locate(folder.root, 0))
     for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
         files.add(str(output))

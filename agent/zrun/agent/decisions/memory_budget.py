@@ -55,6 +55,7 @@ _MAX_RESERVE: Final = 8 << 30
 _NEGLIGIBLE_SHARE: Final = 0.01
 """A use below this share of the ranks' peak is always allowed."""
 FREE_WITHIN_S: Final = 2.0
+"""How long a use that was given up may take to shrink, before it counts as stuck."""
 REMEMBER_S: Final = 3600.0
 """How long a shortage limits growth. Otherwise each evaluation could make zrun free and allocate everything again."""
 
@@ -88,7 +89,10 @@ class Limits:
     negligible: int = 0
     """Any use may hold this much."""
     for_state: int = 0
-    """The largest save of the script, in bytes, that fits beside these limits. Ranks learn its size first."""
+    """The largest save of the script, in bytes, that fits beside these limits.
+
+    A rank knows the size of that save before the agent does. If it is larger, the rank lowers its own limits.
+    """
 
 
 class MemoryBudget:

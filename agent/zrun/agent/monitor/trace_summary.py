@@ -56,11 +56,14 @@ def top_operators(events: Iterable[Event]) -> list[Operator]:
     calls: Counter[str] = Counter()
     own_us: dict[str, float] = defaultdict(float)
     for thread_events in threads.values():
+        # Rebuild the call stack from the times. Of two events that start together, the longer one is the caller.
         callers: list[Event] = []
         for event in sorted(thread_events, key=lambda call: (call.ts, -call.dur)):
             while callers and callers[-1].ts + callers[-1].dur <= event.ts:
                 callers.pop()
-            if callers:  # an asynchronous operator may outlast its caller
+            if callers:
+                # Take this event's time from its caller's. An asynchronous operator may outlast its caller, so only
+                # the overlap counts.
                 own_us[callers[-1].name] -= min(event.dur, callers[-1].ts + callers[-1].dur - event.ts)
             calls[event.name] += 1
             own_us[event.name] += event.dur

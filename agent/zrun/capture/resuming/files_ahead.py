@@ -38,7 +38,10 @@ class FilesAhead:
     def __init__(self, tracker: Tracker) -> None:
         self.files: dict[Path, _Ahead] = {}
         self.earlier_changes: list[dict[str, Any]] = []
-        """The earlier attempts' records: the file `path` changed `at` one step, `after` the state of another."""
+        """The earlier attempts' records of changed files.
+
+        {"path": "best.pt", "at": 120, "after": 100} is a change at step 120, when zrun's latest state was of step 100.
+        """
         self._tracker = tracker
         self._training = training_of(tracker.rank)
         self._refuse: Callable[[RefusalError], NoReturn] | None = None
@@ -84,6 +87,7 @@ class FilesAhead:
         A deleted file is not refused here. Either the read fails and `explain` sees the error, or the script expects
         the failure, as when it polls for a file.
         """
+        # The change may have been recorded for the file's whole folder.
         is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
         if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))

@@ -1,7 +1,10 @@
-"""Begins and ends the saving of a training loop that has been found.
+"""Begins and ends the saving of a plain training loop, once zrun has found it in the script.
 
-With the first state, a *plan* goes into the *ledger*, a record that later attempts read. It tells a restart where the
-loops and the models are. A RefusalError says that the loop cannot be resumed exactly.
+A restart must find the same loops, models and optimizers again. So with the first state, a *plan* that describes them
+goes into the *ledger*, a record that later attempts read. The plan gives each model and optimizer as a *route*: the way
+to it from a variable of the script, such as `trainer.model`.
+
+A RefusalError says that the loop cannot be resumed exactly.
 """
 
 import uuid
@@ -41,6 +44,8 @@ class CapturedLoop:
     """Holds the script's models from `begin` to `release`. A resume calls `attach` and `begin_after_resume` instead.
 
     `nest` has the loop that takes the steps and those around it, and `state` takes the script's variables.
+    Two savers work together: `self.saver`, the LoopSaver, decides when this loop is saved. `self._sequence.saver`
+    writes the snapshots and checkpoints, and outlives the loop.
     """
 
     def __init__(self, rank: RankContext, tracker: Tracker, guard: Guard, nest: Nest, state: LoopState) -> None:
@@ -89,18 +94,21 @@ class CapturedLoop:
         )
 
         self.state.read_checkpoint = self._tracker.resumption.has_resumed()
-        saver = self._take_baseline()
-        # The series of saves starts from the live state. None says that nothing was restored.
+        loop_saver = self._take_baseline()
+
+        # Nothing was restored, so the job's saves continue from the live state. They carry the plan's random id,
+        # `training`, which ties them to this loop.
         self._sequence.continue_after(self._training.step)
         self._sequence.saver.adopt({"training": planned.training}, components.strategy, self._rank.rank)
         self._sequence.saver.save_initial(None)
-        saver.on_first_state = partial(self.record_plan, planned)
-        saver.start(components, planned.training)
+        loop_saver.on_first_state = partial(self.record_plan, planned)
+        loop_saver.start(components, planned.training)
         return planned
 
     def _agree_on_routes(self, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
-        """Return the ways from the script's variables to the models that all ranks have, and to the optimizers."""
+        """Return the routes to the models that all ranks have, and those to the optimizers."""
         ranks = self._sequence.open()
+        # Each rank finds a pair, (routes to models, routes to optimizers). `all_routes` has each different pair once.
         all_routes = [routes for routes, _ in ranks.distinct(find_routes(self.nest.own, scopes))]
         models, optimizers = all_routes[0]
         models = [route for route in models if all(route in other_models for other_models, _ in all_routes)]
@@ -116,7 +124,10 @@ class CapturedLoop:
         except CheckpointError as error:
             problem = str(error)
         finally:
+            # zrun has recorded the order of DDP's gradient buckets in advance, and the components have taken what they
+            # need of that. Drop the other records.
             ddp_buckets.forget_early()
+
         if problems := self._sequence.open().problems(problem):
             raise RefusalError(next(iter(problems.values())))
         assert self.components is not None
@@ -126,52 +137,54 @@ class CapturedLoop:
 
     def _take_baseline(self) -> LoopSaver:
         """Create the saver, and look at the variables once, so that later saves can tell what training changes."""
-        saver = LoopSaver(self._rank, self._tracker, self.state, self._guard)
-        self.saver = saver
+        loop_saver = LoopSaver(self._rank, self._tracker, self.state, self._guard)
+        self.saver = loop_saver
         self.prologue = PrologueWatch(self._tracker, self.nest)
         self.state.try_to_take()
         self.state.leave()
-        saver.agree_on_refusal()
-        return saver
+        loop_saver.agree_on_refusal()
+        return loop_saver
 
     def record_plan(self, planned: LoopPlan) -> None:
+        """Write the plan to the ledger. Each node has its own, so one rank on each node does that."""
         if env.of_rank("LOCAL_RANK", "0") == "0":
             self._tracker.ledger.append(plan.PLANNED, plan=asdict(planned))
 
     def begin_after_resume(self, training_id: str, values: Mapping[str, Any], restored: Progress | None) -> None:
         """Continue the saves after the `restored` state, with which these `values` were stored. Collective."""
         assert self.components is not None
-        saver = self._take_baseline()
+        loop_saver = self._take_baseline()
         self._sequence.values = dict(values)
         self._sequence.continue_after(values["step"])
         self._sequence.saver.save_initial(restored)
-        saver.start(self.components, training_id)
+        loop_saver.start(self.components, training_id)
 
     def release(self, *, failed: bool) -> None:
         """Stop saving, and let go of the script's objects, whose memory it may need. This starts no collective."""
         if self.prologue is not None:
             self.prologue.end()
-        saver = self.saver
+        loop_saver = self.saver
         self.saver = None
         if self.components is None:
             return
 
         sequence = self._sequence
-        if saver is not None:
-            self._training.remove_saver(saver)
+        if loop_saver is not None:
+            self._training.remove_saver(loop_saver)
         with suppress(Exception):  # another rank may be gone
             if failed:
                 sequence.saver.leave()
             else:
                 sequence.saver.finish()
+                # A loop that ends for a stop, or through the script's SIGTERM handler, may be resumed. Any other is
+                # complete, so its checkpoints are marked for deletion, which happens once the job has succeeded.
                 if self._rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self._rank)):
-                    # zrun's checkpoints are marked for deletion, which happens once the job has succeeded.
                     sequence.cache.training_ended(framework_saved=False)
 
         # Empty objects replace all that refers to the script's models.
         sequence.saver.attach(TrainState())
         sequence.saver.policy = DiskPolicy()
         sequence.use = Use.TAKEN  # no later training may save over the loop's states
-        self.state.held = dict
+        self.state.held = dict  # a function that returns no objects
         self.state.leave()
         self.components = None

@@ -1,15 +1,18 @@
 """Takes all of a loop's state other than its models and optimizers. The TrainState saves it along with those.
 
+    for epoch in range(10):              # both loops together are the *nest*
+        for batch in prefetch(loader):   # the *step loop*; the expression after `in` is its *header*
+            ...
+
+Generators in the header, such as `prefetch`, are its *feeders*. A *pass* is one iteration over a DataLoader.
+
 The state is a dict:
 
     "graph"    the script's variables, as a *survey* (one walk over them) has found them, and the `Facts`
-    "passes"   the position of each pass over a DataLoader that is under way
+    "passes"   the position of each pass that is under way
     "idle"     the persistent workers of the other DataLoaders
 
-The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A loop's *header* is
-the expression after `in`, and its *feeders* are the generators from which that draws. The *surroundings* are torch's
-global settings and the environment. The checks *refuse*, with a RefusalError, a state from which the loop
-could not resume exactly.
+If the loop could not resume exactly from its state, a check raises RefusalError.
 """
 
 import ast
@@ -42,7 +45,7 @@ class Facts:
     """What a state holds besides the graph and the passes. The fields are stored."""
 
     marks: list[Mark]
-    """The saved pass of each loop, the outermost first."""
+    """Identifies each loop's current iteration by its variables, such as `epoch`. The outermost loop comes first."""
     counters: list[Any]
     """How far the generators in the step loop's header have come. See `Feeders.counters`."""
     feeding: list[int]
@@ -52,6 +55,7 @@ class Facts:
     changed_large: list[str]
     """The paths of the large values that training has changed."""
     surroundings: dict[str, Any]
+    """torch's global settings and the environment variables."""
     logs: dict[str, int]
     """The size of each of the script's logs, by path."""
     sources: dict[str, int]
@@ -61,12 +65,13 @@ class Facts:
 
 
 def scope_of_loaders(feeding: Sequence[LoopPass]) -> list[Scope]:
-    """Return a scope with the loaders in the step loop's header, since no variable need refer to them."""
+    """Present the header's loaders to the survey as variables, since `for batch in DataLoader(...)` has none."""
     loaders = {f"loader{number}": loop_pass.loader for number, loop_pass in enumerate(feeding)}
     return [Scope("(loaders)", loaders, lambda _: None)] if loaders else []
 
 
 def digest_sources(history: History) -> dict[str, int]:
+    """Return a checksum of each source file of the script's own code, which excludes libraries."""
     return {file: crc32(text.encode(errors="replace")) for file, text in history.own.texts().items()}
 
 
@@ -81,12 +86,13 @@ class LoopState:
 
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
         self.history = History.of(nest.own)
+        """What the surveys so far have learned, such as which values the training changes."""
         self.held: Callable[[], Mapping[str, Any]] = dict
         """Returns the models, the optimizers and their tensors by name. The TrainState saves those."""
         self.read_checkpoint = False
         self.refusal: RefusalError | None = None
         self.loaded: dict[str, Any] | None = None
-        """The state that a restore has read. The Reentry applies it to the script."""
+        """The state that a restore has read. resuming/reentry.py applies it to the script."""
         self.marks: list[Mark] = []
 
         self._nest = nest
@@ -108,11 +114,14 @@ class LoopState:
         return self._taken is not None
 
     def reach(self, frame: FrameType, feeders: Feeders) -> bool:
-        """Return whether the state can be taken here. It cannot after a prefetcher has read past the last batch."""
+        """Note that the loop is at its safe point, and return whether the state can be taken there."""
         is_fed = bool(self._feeding(frame))
         if self._header_reads_loader and not is_fed:
+            # The header's pass has ended, although the loop goes on: a prefetcher has read past the last batch, and
+            # is handing out the batches that it still holds. There is no position in the data to save.
             return False
         self._header_reads_loader = is_fed
+
         self._safe_point = frame, feeders
         stack = self._nest.own.frames(frame)
         self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
@@ -123,18 +132,22 @@ class LoopState:
         self._taken = None
 
     def _feeding(self, frame: FrameType) -> list[LoopPass]:
+        """Return the passes under way from which the step loop's header reads. A `while` loop has none."""
         loop = self._nest.levels[-1].loop
         return self._passes.read_at(frame.f_code, syntax.header_lines(loop)) if isinstance(loop, ast.For) else []
 
     def try_to_take(self) -> None:
-        """Take the state now, or set `refusal`. The first one is only a baseline, and must not be saved."""
+        """Take the state now, or set `refusal`.
+
+        An attempt's first state must not be saved. It is only the baseline, by which later ones tell what has changed.
+        """
         with suppress(RefusalError):
             self.state_dict()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, which is taken once at each safe point. Raises RefusalError.
 
-        It is empty elsewhere than at the top of the loop, where it is only measured.
+        Outside a safe point, the TrainState is only measured and not saved, so the result is then empty.
         """
         if self._safe_point is not None and self._taken is None:
             try:
@@ -154,10 +167,12 @@ class LoopState:
         current_surroundings = self._check_surroundings()
 
         feeding = self._feeding(frame)
+        # The survey records the models and optimizers only by name, because the TrainState saves their contents.
         held = names_by_id(self.held())
         survey = GraphSurvey(self.history, held, self._header_changes.names())
         scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
         graph = survey.run(scopes)
+
         self._header_changes.check(self.marks, survey.watched)
         _check_optimizer_is_reached(survey, held)
         _check_persistent_workers(survey, self.history.changed)
@@ -167,7 +182,7 @@ class LoopState:
         facts = Facts(
             marks=self.marks,
             counters=feeders.counters(),
-            feeding=list(range(len(feeding))),
+            feeding=list(range(len(feeding))),  # they come first in `under_way`
             changed=sorted(self.history.changed),
             changed_large=sorted(self.history.large.changed),
             surroundings=current_surroundings,
@@ -186,6 +201,7 @@ class LoopState:
         return surroundings.describe(self._nest.own, self._inherited)
 
     def _check_surroundings(self) -> dict[str, Any]:
+        """Return torch's global settings and the environment. Refuse if they have changed since the baseline."""
         now = self.describe_surroundings()
         if not self.history.has_baseline:
             self._first_surroundings = now
@@ -195,6 +211,7 @@ class LoopState:
 
 
 def _check_optimizer_is_reached(survey: GraphSurvey, held: Mapping[int, str]) -> None:
+    """Refuse unless the survey has met a saved optimizer. The node of such an object has its name under "held"."""
     optimizers = {name for name in held.values() if name.startswith("optimizer ")}
     if optimizers.isdisjoint(node.get("held") for node in survey.graph.nodes):
         raise RefusalError("no variable leads to the optimizer any more")
@@ -204,10 +221,12 @@ def _check_persistent_workers(survey: GraphSurvey, changed_paths: set[str]) -> N
     """Refuse if training has assigned an attribute of a dataset that a loader's persistent workers have copied."""
     nodes = survey.graph.nodes
     for index, loader in survey.loaders.items():
+        # A loader's node is like {"path": "main.loader", "members": {"dataset": [7]}}, where [7] refers to nodes[7].
         reference = nodes[index]["members"].get("dataset")
         if is_node(reference) and loader.persistent_workers:
             (dataset_index,) = reference
             prefix = f"{nodes[dataset_index]['path']}."
+            # A path with the suffix CONTENT stands for a change in place, such as an append, and not for an assignment.
             assigned = (path for path in changed_paths if not path.endswith(CONTENT))
             if changed := [path for path in assigned if path.startswith(prefix)]:
                 raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")

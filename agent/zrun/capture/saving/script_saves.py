@@ -1,7 +1,11 @@
-"""Watches the script's own saves, which the `Tracker` counts. Rank 0's count decides for all ranks.
+"""Watches the checkpoints that the script writes by itself, while zrun saves its captured loop.
 
-zrun takes a state after such a save, so that a restart need not fall back on it. A preemption waits for one that is due
-soon, because zrun may later refuse to resume from its own state.
+They matter to zrun in two ways:
+
+- After such a save, zrun takes a snapshot. Otherwise the script's checkpoint would be the newer one, and a restart
+  would fall back on it.
+- In a preemption, the job trains on until the script's next save, if that is due soon. zrun may later find that it
+  cannot resume from its own state, and the script's checkpoint is then all that the job has.
 """
 
 import signal
@@ -17,14 +21,22 @@ from zrun.watch.steps.training import training_of
 
 _LOOK_EVERY_S: Final = 30.0
 _LATENESS: Final = 1.25
+"""The next save may take this many times the usual interval to come."""
 _REPORT_S: Final = 2.0
-"""The script's next save is awaited for `_LATENESS` times its interval plus these seconds, as by the coordinator."""
+"""A further margin, for the save to be reported. The coordinator allows the same when it waits for a save."""
 
 
 class ScriptSaves:
+    """Answers the LoopSaver's questions about the script's saves, which the `tracker` counts.
+
+    During training, the saver calls `look` whenever the `timer` is due. In a stop, it calls `begin_stop`, and trains on
+    while `is_waiting`. Once `awaited_save_has_come`, it calls `end_wait`.
+
+    All ranks must act alike, so each answer is rank 0's, which `from_rank_zero` broadcasts.
+    """
+
     def __init__(self, rank: RankContext, tracker: Tracker, from_rank_zero: Callable[[Any], Any]) -> None:
         self.timer = EverySeconds(_LOOK_EVERY_S, from_rank_zero)
-        """Tells when to `look`."""
         self._rank = rank
         self._tracker = tracker
         self._from_rank_zero = from_rank_zero
@@ -34,14 +46,15 @@ class ScriptSaves:
         """The Unix time until which a preemption waits for the next save."""
 
     def look(self) -> bool:
-        """Start the timer again, and return whether the script has saved since the last look. Collective."""
-        self.timer.saved()
+        """Return whether the script has saved since the last look. Collective."""
+        self.timer.saved()  # this only starts the timer's next interval
         count: int = self._from_rank_zero(self._tracker.finished_saves.count)
         has_saved = count > self._seen
         self._seen = count
         return has_saved
 
     def begin_stop(self) -> None:
+        """Decide whether the stop waits for the script's next save, and for how long."""
         self._seen = self._tracker.finished_saves.count
         self._awaited_until = self._end_of_next_save()
 
@@ -55,6 +68,7 @@ class ScriptSaves:
         if not is_preempted or not saves.count or stops.script_handles_stop():
             return None
 
+        # `last_at` is on the monotonic clock. With a save every 60 s, the next is due 1.25 * 60 + 2 = 77 s after it.
         last_save_unix = time.time() + saves.last_at - time.monotonic()
         due_at = last_save_unix + _LATENESS * saves.interval_s + _REPORT_S
         return due_at if due_at <= stops.delay_limit() else None

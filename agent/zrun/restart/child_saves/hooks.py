@@ -37,6 +37,7 @@ def install_in_spawned_child() -> None:
 
 
 def _attach(patches: Patches, rank: "RankContext | None") -> None:
+    # Both names are in torch.serialization, where `torch.load` calls `_load`.
     patches.around("save", partial(_save, rank))
     patches.observe("_load", partial(_load, rank), _guard)
 
@@ -47,7 +48,7 @@ def _may_be_child(rank: "RankContext | None") -> bool:
 
 
 def _load(rank: "RankContext | None", /, *_args: Any, **_kwargs: Any) -> Observation:
-    """Observe a `torch.load`, whose result arrives at the `yield`."""
+    """Observe a `torch.load`. The load runs at the `yield`, which then gives its result and its exception."""
     if _may_be_child(rank):
         from zrun.restart.child_saves import writer
 

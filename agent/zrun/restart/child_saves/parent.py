@@ -17,7 +17,11 @@ from zrun.watch.steps.optimizers import optimizer_steps_of
 
 
 class ChildSaves:
-    """Describes the training after its first step, and then passes the children's entries to the ledger's listeners."""
+    """Talks to the rank's children through two files in shared memory.
+
+    `on_entry` writes a description of the training. From that, a child learns how to recognize the weights in what it
+    saves, and where the ledger and the inbox are. `poll` reads what the children have added to the inbox.
+    """
 
     def __init__(self, tracker: Tracker) -> None:
         self._tracker = tracker
@@ -25,6 +29,10 @@ class ChildSaves:
         self._bytes_read = 0
 
     def on_entry(self, entry: dict[str, object]) -> None:
+        """Listen to the ledger, and create both files at the entry "stepped", which marks the attempt's first step.
+
+        Only then has an optimizer shown which tensors are trained.
+        """
         rank = self._tracker.rank
         if entry["event"] != "stepped" or rank.heartbeat is None or not env.get(env.SHM_DIR):
             return
@@ -39,26 +47,28 @@ class ChildSaves:
             shapes=[list(shape) for shape in shapes],
             inbox=str(inbox),
         )
-        with suppress(OSError):  # the shared memory is full, and few scripts have such children
+        # The shared memory may be full. That is not worth a warning, because few scripts save from a child.
+        with suppress(OSError):
             inbox.write_bytes(b"")
             description.write(os.getpid(), training)
             self._inbox = inbox
 
     def poll(self, at_boundary: bool) -> None:
+        """Pass the inbox's new entries to the ledger's listeners, but only at the boundary between two steps."""
         if not at_boundary or self._inbox is None:
             return
         try:
             has_news = self._inbox.stat().st_size > self._bytes_read
-        except OSError:  # a logout may empty the shared memory
+        except OSError:  # systemd may delete a user's shared memory when that user logs out
             return
         if has_news:
-            with self._tracker.paused():
+            with self._tracker.paused():  # or our own file operations would count as the script's
                 self._pass_on(self._inbox)
 
     def _pass_on(self, inbox: Path) -> None:
         with inbox.open("rb") as file:
             file.seek(self._bytes_read)
-            lines = [line for line in file if line.endswith(b"\n")]
+            lines = [line for line in file if line.endswith(b"\n")]  # a child may still be writing the last line
         self._bytes_read += sum(map(len, lines))
 
         ledger = self._tracker.ledger

@@ -1,9 +1,12 @@
 """Protects the checkpoints of a program that decides by itself where an extra save goes, and what it deletes.
 
-A save that zrun *forces* through a user's adapter runs the program's own code, which may rotate out a checkpoint that
-would otherwise have stayed. zrun cannot prevent that, so it keeps such files and puts them back.
+Say that a program keeps its two newest checkpoints. An extra save, which zrun *forces* through the user's adapter,
+could cost it one of them in two ways:
 
-The caller runs the save inside `Shield.watching`, and then calls `release`, or `undo` if a forced save has failed.
+- The forced save runs the program's own rotation, which deletes a checkpoint that would otherwise have stayed.
+- The program's next regular save counts the extra save as one of the two, and so deletes one checkpoint too many.
+
+Against both, zrun *holds* files: it keeps them outside the program's folder during the call, and then puts them back.
 Throughout, `path` is where the program has a file, and `place` is where zrun holds it. Both go to the *ledger*, the
 job's log of saves, from which `put_back_all` finishes the work after a kill.
 """
@@ -26,20 +29,21 @@ from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
 _HELD: Final = "held"
+"""The ledger's event for a path that is about to be held."""
 _RELEASED: Final = "held-released"
-"""The two names above are ledger events."""
+"""The ledger's event for a forced save that has succeeded."""
 _OPERATIONS: Final = ("written", "moved", "removed")
+"""The ledger's events for the program's own file operations."""
 _FILE_CLOCK: Final = 5
 """CLOCK_REALTIME_COARSE. Files get their times from it, and it lags the exact clock by some milliseconds."""
 _places_in_ledger: set[Path] = set()
-"""The places that are in the ledger. A program may list its folder after every step."""
+"""The places for which this process has written a _HELD entry."""
 
 
 class Shield:
     """Follows the file operations of the calling thread during one call of a user's SaveAdapter.
 
-    It has one means: it holds a file or directory under another name, outside the program's folder, and puts it back
-    after the call. If the process is killed first, the next attempt does that before the script starts.
+    The caller makes that call inside `watching`, and then calls `release`, or `undo` if a forced save has failed.
 
     In a forced save, it holds whatever is about to be overwritten, renamed or deleted. If the save fails, all of that
     returns, and the new files go. If it succeeds, only what it has deleted returns.
@@ -101,6 +105,7 @@ class Shield:
         """
         if event.operation is Operation.MAKE_FOLDER and not os.path.lexists(event.path):
             self._created.append(event.path)
+        # A rename yields both its source and its target. Of those, only the source survives, under its new name.
         for path, _ in event.changes():
             if self._is_earlier_checkpoint(path):
                 # A deletion or rename must still find the file, so that is held through a hard link.
@@ -136,6 +141,8 @@ class Shield:
                 continue
 
             place = folder / path.name
+            # A program may list its folder after every step, which hides the same extra saves each time. One entry
+            # is enough for those. A forced save always needs its own, which tells the next attempt what to undo.
             if self._forced or place not in _places_in_ledger:
                 self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
                 _places_in_ledger.add(place)
@@ -151,11 +158,13 @@ class Shield:
         with self._extras.untracked():
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
+                    # The path is a checkpoint that the forced save has deleted, or an extra save that was hidden.
                     _put_back(place, path)
                 elif path in self._changed_extra_saves:
                     situation = f"the program has saved {path} again. The earlier one has been changed by someone"
                     self._extras.rank.warn(f"{situation}, and is kept as {place}")
                     continue
+                # The file is back, or the program has renamed or replaced it. Either way, `place` is no longer needed.
                 _remove_place(place)
 
     def undo(self) -> None:
@@ -180,7 +189,10 @@ class Shield:
 
 
 def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
-    """Finish what a kill has interrupted. Call on every rank before the script starts."""
+    """Put back what a killed attempt was holding. Call on every rank before the script starts.
+
+    `earlier` has the ledger's entries from the earlier attempts.
+    """
     failed_saves = _undone(earlier)
     last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
     for entry in last_entry_by_place.values():
@@ -192,18 +204,21 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
             if os.path.lexists(place) and not os.path.lexists(path):
                 _put_back(place, path)
             elif os.path.lexists(place) and was_cut_off:
-                # What is in the way is kept, because it may be the user's.
+                # `path` is probably the unfinished save. It is kept all the same, because it may be the user's.
                 aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
                 _put_back(place, path, aside)
                 say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
             elif os.path.lexists(place) and not entry["forced"]:
-                continue  # an extra save whose name is taken, and to which someone may have added files
+                # The program has reused the name of a hidden extra save. Leave that save where it is held, because
+                # someone may have added files to it.
+                continue
             # The file is back, or else a forced save has succeeded and replaced it.
             _remove_place(place)
 
 
 def without_undone(entries: list[Entry]) -> list[Entry]:
-    """Drop the file operations of forced saves and set-ups that were undone, since the earlier files are back."""
+    """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
+    # First drop those of a script's set-up, and then those of failed forced saves.
     entries = history.without_put_back(entries)
     undone = _undone(entries)
     return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in undone]
@@ -237,6 +252,7 @@ def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
 
 
 def _remove_place(place: Path) -> None:
+    """Delete the folder that `_hold` has made for `place`, and the run directory's store if that is now empty."""
     shutil.rmtree(place.parent, ignore_errors=True)
     if place.parent.parent.name == kept_files.STORE:
         with suppress(OSError):  # it holds something else

@@ -34,7 +34,8 @@ class Verdict(Enum):
 def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effects) -> Verdict:
     """Decide about a plain attribute whose saved value differs from the one that the new process has.
 
-    `effects` is empty, and collects those of the work that the tests of the attribute guard.
+    Pass a new `effects`. It is given the work that the attribute guards, and then tells whether that work changes what
+    zrun saves (`on_state`), what a restart loses (`on_process`), or something that it cannot tell (`unknown`).
     """
     methods = source.using(type(owner), attribute)
     for method in methods:
@@ -110,7 +111,9 @@ def _tests_marker(test: ast.AST, attribute: str) -> bool:
 
 
 def _count_reads(tree: ast.AST, attribute: str) -> int:
+    """Count the reads of `self.attribute`, including those through `getattr` and `hasattr`."""
     count = 0
+    # To Python, `self.seen.add(name)` loads `self.seen`. Here it counts as a write.
     written = {id(target) for target, _ in assignments(tree)}
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):

@@ -69,8 +69,10 @@ class SamplerState:
     """Saves and restores a sampler, and the samplers inside it. Create it before training.
 
     It notes a signature of each attribute, and later saves those whose signature differs. Unchanged attributes are not
-    saved, so an edited script can set new values. A sampler's own state_dict() takes precedence, unless
-    `attributes_only` is set. `dataset` and the `outer` samplers are never entered.
+    saved, so an edited script can set new values. `dataset` and the `outer` samplers are never entered.
+
+    A sampler's own state_dict() takes precedence. With `attributes_only`, that method is ignored, and the search for
+    inner samplers also follows their wrappers and iterable datasets.
     """
 
     def __init__(

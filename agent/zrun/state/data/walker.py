@@ -5,7 +5,8 @@ The walk only looks. Its callers decide what to follow, and then save or report 
 A *fingerprint* is a cheap summary of a value. Comparing two of them shows whether training has changed the value. A
 *budget* is the number of values that may be examined: in a list of 8 items with a budget of 800, each item gets 100.
 
-Errors of the examined objects are swallowed, except those that `is_for_script` says the script itself must receive.
+An error from an examined object is swallowed. Only those that `is_for_script` recognizes are passed on, such as one
+that a signal handler of the script raises during the walk.
 """
 
 import random
@@ -31,7 +32,9 @@ from zrun.watch.objects.digests import SCALARS
 CONTAINERS: Final = (list, tuple, set, frozenset, dict, deque)
 FUNCTIONS: Final = (FunctionType, MethodType, BuiltinFunctionType)
 _COMPARABLE: Final = (Enum, PurePath, range, type, torch.dtype, torch.device, int, float, str)
+"""The types whose values serve as their own fingerprints."""
 _LEAVES: Final = (*_COMPARABLE, ModuleType, torch.Tensor)
+"""The types that the walk never enters."""
 _MAX_NESTING: Final = 8
 """How many containers deep a fingerprint looks."""
 _READ_TRIES: Final = 4
@@ -53,7 +56,9 @@ class Found:
     budget: int
     """How many values may be examined inside it."""
     holder: "Found | None" = None
+    """The object or container in which the value was found, or None for a root."""
     key: Any = None
+    """The attribute's name, or the item's key or index."""
     is_attribute: bool = False
     depth: int = 0
     context: Any = None
@@ -94,7 +99,9 @@ class Walker:
         self.aliases: dict[str, str] = {}
         """For each further path to such a value, the first."""
         self.cut: dict[str, Any] = {}
+        """The values that were examined only in part, by path."""
         self.opaque: dict[str, Any] = {}
+        """The objects that keep their state in native code, by path."""
         self.is_complete = True
         """False if the walk has reached `max_entered` or `max_depth`."""
         self.cost = 0
@@ -121,6 +128,7 @@ class Walker:
         self._alive.append(value)
 
     def _enter(self, entry: Found) -> list[Found]:
+        """Mark the value as entered, and return the items and attributes in it that the walk will visit."""
         if len(self.paths) >= self.max_entered or entry.depth >= self.max_depth:
             self.cut[entry.path] = entry.value
             self.is_complete = False
@@ -136,7 +144,8 @@ class Walker:
         inside = []
         depth = entry.depth + 1
         if items is not None:
-            # Note a container of which only a sample is followed.
+            # Note a container of which only a sample is followed. A subclass may also return a Module's children as
+            # its items, but a Module need not have a length.
             if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
                 self.cut[entry.path] = entry.value
             # The budget is at least halved at each level, so that it also limits deep nesting.
@@ -196,6 +205,7 @@ class Walker:
         """Return something that compares equal, within this process, as long as `value` has not changed."""
         self.cost += 1
         budget = self.budget if budget is None else budget
+
         try:
             if type(value) in SCALARS or isinstance(value, _COMPARABLE):
                 return value if value == value else "nan"  # noqa: PLR0124 - NaN is unequal to itself
@@ -210,27 +220,31 @@ class Walker:
         except Exception as error:
             if is_for_script(error):
                 raise
-            # A new object equals nothing, so the value counts as changed. A dead proxy does not.
+            # A new object equals nothing, so the value counts as changed. But a value that cannot be examined at all,
+            # such as a dead weak proxy, gets its id, and so counts as unchanged.
             return object() if _can_examine(value) else id(value)
 
     def _of_container(self, container: Any, budget: int, nesting: int) -> Any:
+        # The fast path copies a small container of scalars: {"a": 1, "b": 2} gives (2, ["a", "b", 1, 2]).
         if len(container) <= budget:
             flat = [*container, *(dict.values(container) if isinstance(container, dict) else ())]
             if SCALARS.issuperset(map(type, flat)):
                 return len(container), flat
+
+        # Otherwise, fingerprint a sample of the items. Once `nesting` is used up, only the length is compared.
         items = self.sample(container, budget) if nesting else []
         share = budget // max(len(items), 2)
         keys = [key for key, _ in items if type(key) in SCALARS]
         return len(container), keys, [self.fingerprint(item, share, nesting - 1) for _, item in items]
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
-        """Read a sample, because a write through `.data` does not count as a version."""
+        """Fingerprint a tensor. Its version counter misses writes through `.data`, so some values are read too."""
         if digests.is_dense(tensor) and tensor.numel():
             return tensor.shape, digests.version_of(tensor), digests.checksum(digests.sample_of(tensor))
         return id(tensor)
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
-        """Identify an object that was entered by its path, because its attributes have fingerprints of their own."""
+        """Fingerprint a value that is no scalar, container, tensor or array."""
         if is_generator(value):
             return _of_generator(value)
         if isinstance(value, FUNCTIONS):
@@ -238,6 +252,7 @@ class Walker:
         if isinstance(value, partial):
             return self._of_container((value.func, value.args, value.keywords), budget, nesting)
         if id(value) in self.paths:
+            # The walk has entered this object, so its attributes have fingerprints of their own.
             return type(value), self.paths[id(value)]
         return id(value)
 
@@ -332,8 +347,9 @@ def is_generator(value: Any) -> bool:
 
 
 def _can_examine(value: Any) -> bool:
-    """Whether it answers what every caller asks. For a dead weak proxy, even `isinstance` raises."""
+    """Whether the value's class and size can be read without an error. For a dead weak proxy, `isinstance` raises."""
     try:
+        # These calls are made only to see whether they raise.
         if type(value) not in SCALARS and not is_generator(value):
             len(value if isinstance(value, CONTAINERS) else dict_of(value))
     except Exception as error:
@@ -354,6 +370,7 @@ def _slots_of(kind: type) -> dict[str, Any]:
         if isinstance(declared, str):
             declared = [declared]
         for name in declared:
+            # Python mangles a private name: the slot `__size` of the class `Box` is stored as `_Box__size`.
             is_private = name.startswith("__") and not name.endswith("__")
             stored = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
             if type(vars(base).get(stored)).__name__ == "member_descriptor":

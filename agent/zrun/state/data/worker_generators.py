@@ -112,6 +112,9 @@ def read(generator: Any) -> State:
     if isinstance(generator, random.Random):
         version, words, gauss = generator.getstate()
         return State(array("I", words).tobytes(), [version, gauss])
+
+    # NumPy's Generator has a `bit_generator`, and its older RandomState has none. A Mersenne Twister's state is
+    # like {"bit_generator": "MT19937", "state": {"key": array of 624 words, "pos": 3}}.
     bits = getattr(generator, "bit_generator", None)
     state = generator.get_state(legacy=False) if bits is None else bits.state
     if state["bit_generator"] == _MERSENNE:
@@ -128,7 +131,7 @@ def write(generator: Any, state: State) -> None:
     if isinstance(generator, random.Random):
         version, gauss = state.rest
         generator.setstate((version, tuple(words), gauss))
-    elif words:
+    elif words:  # NumPy's Mersenne Twister, whose key `read` has taken out
         generators.set_state(generator, state.rest | {"state": state.rest["state"] | {"key": words}})
     else:
         generators.set_state(generator, state.rest)

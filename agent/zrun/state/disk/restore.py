@@ -65,6 +65,7 @@ class _Survey(NamedTuple):
     """What rank 0 has found in the storage."""
 
     candidates: list[CheckpointFolder]
+    """The checkpoints in the order in which to try them."""
     started_fresh: bool
     """The newest attempt has started from step 0."""
     missing: str
@@ -72,7 +73,10 @@ class _Survey(NamedTuple):
 
 
 class Restorer:
-    """One restore from storage. All ranks must create it and call its methods."""
+    """One restore from storage. All ranks must create it and call its methods.
+
+    `allowed` has the keys of `--allow-changed`, in which a checkpoint may differ from the job.
+    """
 
     def __init__(self, consensus: Consensus, job: str, allowed: Collection[str], warn: Callable[[str], None]) -> None:
         self._consensus = consensus
@@ -80,7 +84,7 @@ class Restorer:
         self._allowed = frozenset(allowed)
         self._warn = warn
         self._manifest: Manifest | None = None
-        """The manifest of the checkpoint that was loaded last, unless it is an imported one."""
+        """The manifest that `_load` has read last, which spares `_finish` a read. None for an imported checkpoint."""
         self._previewed: Progress | None = None
 
     def restore(
@@ -95,7 +99,8 @@ class Restorer:
     ) -> RestoreResult:
         """Restore from `directory`, or else from `start_from`.
 
-        With `others`, checkpoints of other runs in `directory` are ignored. Without it, they are an error.
+        `fingerprint` has the job's properties that the checkpoint must match. Another run's checkpoints in `directory`
+        are an error, unless `others` is set. They are then ignored.
 
         `committed` is a step that this job has saved in `directory`. Raises CheckpointError if it is set and no
         checkpoint is left.
@@ -111,7 +116,8 @@ class Restorer:
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
 
-        # Starting from step 0 is right only if the newest attempt did so too, and thereby invalidated all checkpoints.
+        # Nothing could be loaded. That is expected if an earlier attempt has started over from step 0, because all
+        # checkpoints from before it are then *overtaken*, or abandoned. Otherwise, starting over would lose work.
         may_start_over = started_fresh and all(candidate.state == "overtaken" for candidate in candidates)
         if skipped and not may_start_over:
             listed = "; ".join(f"{parse_location(skip['path']).name}: {skip['reason']}" for skip in skipped)
@@ -171,6 +177,7 @@ class Restorer:
         if problem is not None:
             raise UnreadableError(problem)
 
+        # The broadcast goes through JSON, so the _Survey and its candidates arrive as plain lists.
         listed, started_fresh, missing = shared
         if missing:
             raise CheckpointError(f"{missing} ({_MISSING_HINT})")
@@ -203,6 +210,7 @@ class Restorer:
 
         Raises CheckpointError if it is intact but incompatible, or if an error may be transient.
         """
+        # Rank 0 may have failed to read the manifest already, when it listed the candidates.
         if candidate.transient_errno:
             return self._raise_if_transient(candidate.place, candidate.reason, {candidate.transient_errno})
         if candidate.state != "complete":
@@ -210,7 +218,9 @@ class Restorer:
 
         try:
             reason, errnos = read()
-        except FrozenMissingError:  # the search for frozen weights passes over a file that it cannot read
+        except FrozenMissingError:
+            # A checkpoint may omit frozen weights, which are then looked for in other files. That search skips a file
+            # that it cannot read, so a passing storage error looks like missing weights.
             time.sleep(reads.PAUSE_S)
             reason, errnos = read()
         for retry in range(_MISSING_RETRIES):
@@ -252,7 +262,8 @@ class Restorer:
         error_number = 0
         try:
             stored = manifests.read_outline(path, rank=self._consensus.rank)
-            # An imported checkpoint gets the script's names and dtypes. zrun's own manifests come back unchanged.
+            # An *imported* checkpoint was converted from another format. `adapt` gives it the script's names and
+            # dtypes. zrun's own manifests come back unchanged.
             manifest = imported.adapt(stored, train_state)
             self._manifest = stored if manifest is stored else None
             mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
@@ -293,8 +304,10 @@ class Restorer:
             error_number = read_errors.RAISED
 
         reason, errnos = self._agree(failure, error_number)
+        # A failure without an error number means that the checkpoint itself is at fault.
         if reason is not None and not errnos:
             self._mark_if_damaged(path, manifest, reason, damaged=damaged)
+        # If the checkpoint omits frozen weights, the ranks check together that none of those is lacking.
         if reason is None and manifest.omitted is not None:
             sources = describe_sources(path, manifest)
             check_frozen(self._consensus, self._allowed, self._warn, Incomplete(str(path), manifest, sources), lacking)
@@ -316,9 +329,10 @@ class Restorer:
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
         """Raise CheckpointError if any rank has a mismatch that `--allow-changed` does not cover."""
-        seen = self._consensus.distinct([[mismatch.key, mismatch.text] for mismatch in mismatches])
-        texts = {text: key for pairs, _ in seen for key, text in pairs}
-        refused = {text: key for text, key in texts.items() if key not in self._allowed}
+        # Merge the mismatches of all ranks. `distinct` returns each different list, with a rank that has it.
+        mismatches_of_ranks = self._consensus.distinct([[mismatch.key, mismatch.text] for mismatch in mismatches])
+        key_by_text = {text: key for pairs, _ in mismatches_of_ranks for key, text in pairs}
+        refused = {text: key for text, key in key_by_text.items() if key not in self._allowed}
         if refused:
             keys = " ".join(f"--allow-changed {key}" for key in sorted(set(refused.values())))
             raise CheckpointError(
@@ -327,10 +341,11 @@ class Restorer:
                 code=ErrorCode.CHECKPOINT_MISMATCH,
                 changed_keys=refused.values(),
             )
-        for text in texts:
+        for text in key_by_text:
             self._warn(f"{path.name}: {text} (allowed)")
 
     def _finish(self, path: StoragePath, train_state: TrainState) -> Progress:
+        """Complete the restore of a checkpoint that has loaded on every rank, and return its progress."""
         manifest = self._manifest or manifests.read_outline(path, rank=self._consensus.rank)
         with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
             return finish_restore(source, train_state, self._warn)
@@ -339,13 +354,12 @@ class Restorer:
 def describe_missing(directory: StoragePath, committed: int | None, job: str) -> str:
     """Return a message if all checkpoints that this job has committed are gone, else "". Raises OSError.
 
-    A missing mount leaves an empty mount point, where the job would silently start over. A takeover by another run is
-    reported by the claim instead.
+    A missing mount leaves an empty mount point, where the job would silently start over.
     """
     if committed is None or scan(directory, tensors=False):
         return ""
     owners = read_owners(directory)
     if any(owner not in {job, None} for owner in owners.values()):
-        return ""
+        return ""  # another run has taken the directory over, which is reported when this attempt claims it
     question = "which now has none: were they deleted?" if owners else "which is empty now: is it mounted?"
     return f"checkpoints up to step {committed} were saved in {directory}, {question}"

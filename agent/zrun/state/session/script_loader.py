@@ -41,9 +41,12 @@ class ScriptLoader:
         self.dataset: Any = base.dataset if is_dataloader else base
         self.is_iterable = isinstance(self.dataset, IterableDataset)
         self.sampler = self.dataset if self.is_iterable else getattr(base, passes.sampler_attribute(base))
+        """What decides the order of the samples: the sampler or batch sampler, or else the iterable dataset itself."""
 
         self.is_stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
+        """Whether the loader saves its dataset's state, as torchdata's StatefulDataLoader does. Reads may change it."""
         self.overrides_iter = is_dataloader and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
+        """Whether a subclass has its own `__iter__`, whose batches need not follow the sampler."""
         needs_reading = self.is_iterable or self.is_stateful or self.overrides_iter
         self.is_indexed = self._follows_sampler(inner) and not needs_reading
         """Whether batches can be skipped by their indices."""
@@ -54,7 +57,7 @@ class ScriptLoader:
             return False  # a wrapper regroups the batches
         if inner is self.base:
             return True
-        # Of Accelerate's loaders, only the plain one does.
+        # `inner` is one of Accelerate's loaders. Of those, only a DataLoaderShard that skips nothing qualifies.
         return type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)
 
     def fingerprint(self) -> str:
@@ -72,6 +75,8 @@ class ScriptLoader:
         # The list grows during the loop, so that it reaches nested samplers and datasets.
         for owner in owners:
             inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+            # An object with `set_epoch` is trusted to pass the epoch on to the iterable datasets that it holds. For any
+            # other, such as a ChainDataset, look for them in all its attributes.
             if not hasattr(owner, "set_epoch"):
                 inner += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
             owners += [part for part in inner if part is not None and all(part is not known for known in owners)]
@@ -84,7 +89,9 @@ def check_split(
 ) -> None:
     """Check that the sampler splits the data by data-parallel rank. Collective.
 
-    `next_indices` is a digest of the indices that follow `batch`, or None at the end of the epoch.
+    Ranks that hold parts of one model replica must read the same samples, and different replicas should not.
+    `replica.rank` numbers this rank's replica, and `replica.size` is the number of replicas. `next_indices` is a digest
+    of the indices that follow `batch`, or None at the end of the epoch.
     """
     rank_digests = ranks.gather([replica.rank, next_indices, sampled_digest(batch)])
     # Each replica must contribute exactly one pair. A further pair means that its ranks have different indices.

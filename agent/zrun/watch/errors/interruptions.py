@@ -47,6 +47,7 @@ class UninterruptedCall:
                 _thread.start_new_thread(self._call_once, ())
             self._done.wait()
         except Exception as error:
+            # If no thread can be started, `run` makes the call itself. Any other error leads to another try.
             if "start new thread" not in message_of(error):
                 raise
 

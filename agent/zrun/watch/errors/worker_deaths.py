@@ -1,4 +1,9 @@
-"""Recognizes an error that stands for the death of a loader's worker, and keeps what is known about that worker."""
+"""Recognizes an error that stands for the death of a DataLoader worker, and keeps what is known about that worker.
+
+When a worker dies, the rank gets either torch's "DataLoader worker (pid 123) is killed by signal" or a broken
+connection. Neither shows where the worker was. So the loader's hooks attach the worker's stack to the error with
+`mark`, and the rank's failure report later uses `describe_death` and `findings_of`.
+"""
 
 import queue
 import signal
@@ -11,6 +16,7 @@ from zrun.watch.errors import remote
 
 _TORCHS_MESSAGE: Final = "DataLoader worker (pid"
 _FINDINGS: Final = "_zrun_dead_worker"
+"""The attribute of an exception in which `mark` stores the WorkerFindings."""
 _WORKER_ENTRIES: Final = (" in _worker_loop", " in _read_again")
 """The outermost function of torch's worker, and that of the process in which zrun repeats a dead worker's reads."""
 _REAPED_S: Final = 1.0
@@ -21,26 +27,28 @@ class WorkerFindings(NamedTuple):
     frames: list[str]
     """The lines of the worker's stack, outermost first."""
     keeps_batch: bool
-    """The rank's batch is the one that the worker was reading."""
+    """Whether the failure report may name the rank's current batch, because the worker was reading that very batch."""
 
     @property
     def places(self) -> list[tuple[str, int]]:
+        """The file and the line number of each frame."""
         return remote.frames_in("\n".join(self.frames))
 
 
 def mark(error: BaseException, stack: str, *, keeps_batch: bool) -> None:
-    """Attach a stack in faulthandler's format, without the frames that the worker has inherited from the rank."""
+    """Attach the worker's stack to the error. `stack` is faulthandler's output, with the innermost frame first."""
     frames: list[str] = []
     for line in stack.splitlines():
         if line.endswith(_WORKER_ENTRIES):
-            break
+            break  # the remaining frames are the rank's, which the worker has inherited through the fork
         if remote.frames_in(line):
-            # Unlike faulthandler, a traceback begins with the outermost frame, and has a comma before "in".
+            # Convert to the order and the form of a traceback: `line 7 in load` becomes `line 7, in load`.
             frames.insert(0, ", in ".join(line.rsplit(" in ", 1)))
     vars(error)[_FINDINGS] = WorkerFindings(frames, keeps_batch)
 
 
 def findings_of(errors: list[BaseException]) -> WorkerFindings:
+    """Return what `mark` has attached to the latest marked error in a chain of exceptions, or empty findings."""
     marked = (vars(error)[_FINDINGS] for error in reversed(errors) if _FINDINGS in vars(error))
     return next(marked, WorkerFindings([], keeps_batch=False))
 
@@ -50,15 +58,13 @@ def may_be_death(error: BaseException) -> bool:
 
 
 def describe_death(errors: list[BaseException]) -> str:
-    """Return how a worker has died, if that is the root of the chain.
-
-    A death may first surface as a broken connection. torch reports it only once, by raising wherever the main thread
-    is, so the exit code is then the reliable source.
-    """
+    """Return how a worker has died, or "" if no death has caused this chain of exceptions. `errors[0]` is its root."""
     if not may_be_death(errors[0]):
         return ""
     if message := next(filter(None, map(_torchs_message, errors)), ""):
         return message
+    # The rank has seen only a broken connection. torch raises its own error just once, wherever the main thread
+    # happens to be, so that error may be missing from the chain.
     return _describe_from_exit_code()
 
 
@@ -82,7 +88,9 @@ def _torchs_message(error: BaseException) -> str:
 
 
 def _is_lost_connection(error: BaseException) -> bool:
+    """Whether torch's loader has failed to receive from a worker: its connection broke, or its queue stayed empty."""
     if not isinstance(error, ConnectionError | EOFError | FileNotFoundError | queue.Empty):
         return False
+    # The script may raise these common types too, so check that the traceback passes through the loader.
     files = "".join(frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
     return "/torch/utils/data/" in files and ("/multiprocessing/" in files or isinstance(error, queue.Empty))

@@ -1,16 +1,16 @@
 """Finds out which loaders a plain loop trains on, from what follows their reads.
 
-A *round* is the reads between two backward passes or updates. A loader is trained on if it is the only one in a round,
-and a forward pass with gradients follows, but no `model.eval()`. Loaders that one `for` statement reads together, as
-through `zip`, count as one. Any other round with several loaders proves nothing: one of them may be a validation set.
+A *pass* is one iteration over a loader. A *round* is the reads between two backward passes or updates.
+
+A loader is trained on if it is the only one in a round, and a forward pass with gradients follows, but no
+`model.eval()`. Loaders that one `for` statement reads together, as through `zip`, count as one. Any other round with
+several loaders proves nothing: one of them may be a validation set.
 
 With the loaders A and B:
 
     read A, forward, backward                           A is trained on
     read A and B through one `zip`, forward, backward   both are
     read B, read A, forward, backward                   nothing is proved
-
-A *pass* is one iteration over a loader.
 """
 
 import dis
@@ -36,7 +36,7 @@ class PassEvidence:
     source: str
     """Names the dataset by its class, its length and whether it is shuffled, as in `ImageFolder/5000/shuffled`."""
     sampler: Callable[[], object]
-    """A weak reference, which identifies the loader."""
+    """A weak reference to the loader's sampler. Two passes with the same sampler belong to the same loader."""
     follows_training: bool
     """The process had trained before the pass began."""
     reads: int = 0
@@ -54,13 +54,14 @@ class TrainedLoader:
 
     sampler: Callable[[], object]
     lead: int
-    """The fewest reads that have preceded the training in a pass: 1, or more with a prefetcher."""
+    """How many batches the script reads before it first trains on a pass: 1, or more with a prefetcher."""
 
 
 class ReadRounds:
     """Collects the passes of the current round, and judges that round at the first read after the script has trained.
 
-    Call `after_read` and `before_read` for each read, with the PassRecord in which the hooks describe it.
+    The loader's hooks call `before_read` and `after_read` around each read. Their PassRecord says whether the read is
+    made by the training thread, and whether it is already known to be for an evaluation.
     """
 
     def __init__(self, rank: RankContext) -> None:
@@ -69,7 +70,7 @@ class ReadRounds:
         self._steps = optimizer_steps_of(rank)
         self._backward = rank.part(backward_loss.BackwardLoss)
         self._round: dict[weakref.ref[Any], PassEvidence | None] = {}
-        """The passes of the current round, by iterator. None stands for an exhausted one, or an IterableDataset."""
+        """The passes of the current round, by iterator. One with None counts as a loader, but is not judged itself."""
 
         # Earlier values of three counters. A change shows training, a forward pass or `model.eval()` since then.
         self._work_before_round = 0
@@ -81,9 +82,11 @@ class ReadRounds:
         return self._steps.calls + self._backward.passes
 
     def after_read(self, iterator: Any, record: PassRecord, current: PassEvidence | None, *, has_batch: bool) -> None:
-        """Add a read to the round. An IterableDataset has no `current` pass."""
+        """Add a read to the round. `current` is the evidence about its pass, or None for an IterableDataset."""
         if not has_batch:
-            current = None  # a prefetcher has yet to hand out its last batch, so it stays in the round
+            # The pass is over, but a prefetcher may still hold its last batch. So it stays in the round, or else the
+            # training on that batch would be credited to another loader.
+            current = None
         if current is not None:
             current.reads += 1
         if not record.in_training_thread or record.is_evaluation:
@@ -111,6 +114,7 @@ class ReadRounds:
         if len(passes) == 1 and passes[0] is not None and passes[0].is_trained_on:
             return
 
+        # Several passes count as one loader only if the same `for` statement reads them all.
         loops = {None if evidence is None else evidence.loop for evidence in passes}
         is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
         has_forward = _autograd_nodes() != self._nodes_at_last_read
@@ -136,12 +140,13 @@ class ReadRounds:
 
 
 def _autograd_nodes() -> int:
-    """Return how many nodes this thread's forward passes have created."""
+    """Return how many autograd nodes this thread has created. It grows with each forward pass that has gradients."""
     return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]  # noqa: SLF001 - no public name
 
 
 def _reading_loop() -> object:
     """Return the place of the `for` statement that is reading a batch, or None if it is read by a call."""
+    # Go up to the frame that consumes the batch, past zrun's hooks and past wrappers such as tqdm's generator.
     frame = sys._getframe(1)  # noqa: SLF001 - documented
     while frame.f_back is not None:
         code = frame.f_code
@@ -149,5 +154,7 @@ def _reading_loop() -> object:
         if not is_iterator and not frame.f_globals.get("__name__", "").startswith("zrun."):
             break
         frame = frame.f_back
+
+    # `f_lasti` is the offset of the instruction that the frame is executing. A `for` gets its items with FOR_ITER.
     is_for = frame.f_code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
     return (frame.f_code, frame.f_lasti) if is_for else None

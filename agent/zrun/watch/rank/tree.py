@@ -258,6 +258,7 @@ def _options() -> Any:
     """Options with which all edges share one listening socket. The public constructor opens one for each."""
     gloo = _gloo()
     interface = env.get("GLOO_SOCKET_IFNAME").partition(",")[0]
+    # Like torch, ignore a name of a single character.
     device = gloo.create_device(interface=interface) if len(interface) > 1 else gloo.create_default_device()
     options = gloo._Options()  # noqa: SLF001
     options._devices = [device]  # noqa: SLF001

@@ -31,7 +31,7 @@ class Saver:
         """The state is about to change."""
 
     def snapshot(self, *, last: bool) -> None:
-        """Copy the completed step to memory, if that is due. Collective."""
+        """Copy the completed step to memory, if that is due. `last` marks the training's final step. Collective."""
 
     def save_requested(self) -> None:
         """Note that a save without a stop was requested for the completed step. Not collective."""

@@ -1,13 +1,23 @@
-"""The first code that runs in a spawned worker. starts.py has it run by its path, with the global `ARGUMENTS`.
+"""The first code that runs in a *worker*, a process that the script starts with multiprocessing's spawn or forkserver.
 
-The worker's own sys.path may lack zrun, and may begin with a folder whose files are named like standard modules.
+The worker may be unable to import zrun: its sys.path may lack zrun, or begin with a folder in which a file such as
+`random.py` shadows a standard module. So starts.py has it run this file by its path, under the name `__zrun_worker__`,
+and with the arguments of `_enter` in the global variable `ARGUMENTS`.
 """
 
 import sys
 
 
 def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_save: bool) -> None:
-    """Set the worker up with zrun's own search `path`, and then give it back its own. `start` is a WorkerStart."""
+    """Install zrun's hooks in the worker, and leave its sys.path as it was.
+
+    Args:
+        path: The sys.path with which zrun can be imported.
+        shadowing_dirs: The user's folders that have files named like standard modules.
+        start: A pickled WorkerStart, if zrun is to watch this worker from its start.
+        may_save: Whether the worker may write checkpoints, which zrun must then follow.
+
+    """
     workers_path = sys.path[:]
     sys.path[:] = path
     try:
@@ -21,6 +31,8 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
             from zrun.worker.spawned.child import set_up
 
             set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
+
+        # This variable allows the worker to become a rank of the job, if it later joins a process group.
         if env.get(env.INVITATION):
             joining.watch()
 
@@ -28,6 +40,9 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
             from zrun.restart.child_saves.hooks import install_in_spawned_child
 
             install_in_spawned_child()
+
+        # zrun has imported the standard modules, but the script's `import random` must still find the user's file.
+        # `prefer_users_modules` arranges that for the first folder on the path.
         for folder in shadowing_dirs:
             sys.path.insert(0, folder)
             own_modules.prefer_users_modules()

@@ -115,9 +115,9 @@ class WatchdogState:
     stragglers: StragglerDetector = field(default_factory=StragglerDetector)
 
     quick_checked_at: float = -math.inf
-    """When a large attempt last got a quick check for hangs."""
+    """When the quick check for hangs last ran. An attempt with many ranks may skip the full check if that passes."""
     looked_at: float = -math.inf
-    """When it last got a full check."""
+    """When the full check for hangs last ran."""
     disorder: str = ""
     """A warning that the script's collective timeout would expire before the watchdog acts, or ""."""
     timed_at: float = -math.inf

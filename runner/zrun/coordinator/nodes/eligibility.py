@@ -2,7 +2,12 @@
 
 Job-specific placement constraints are checked by the scheduler.
 
-`now` is machine time, `silence` is the time on the silence clock (jobs/clock.py), and `wall` is our Unix time.
+The arguments come from four clocks (jobs/clock.py has the first two):
+
+    now       the state machines' clock, by which a quarantine expires
+    silence   a clock that skips the coordinator's own stalls, so that those do not make a node seem silent
+    wall      the coordinator's Unix time
+    at        the node's Unix time, when it sent its report
 """
 
 import math
@@ -14,11 +19,14 @@ from zrun.decisions.scheduling.node_quarantine import NodeRegistry
 SILENT_S: Final = 3.0
 """Agents report every second. A timeout is needed because a power loss does not close the connection."""
 MAX_SKEW_S: Final = 30.0
+"""How far a node's clock may be from the coordinator's. A skewed clock would misorder logs and failures."""
 SKEW_GRACE_S: Final = 2.0
+"""How long a skew must last. A report that has waited in our socket during a stall looks skewed too."""
 
 
 def unavailable_reason(node_entry: NodeEntry, roster: NodeRegistry, now: float, silence: float) -> str:
     """Return why no job may start on the node, or an empty string. The text is stable while the cause persists."""
+    # `roster.closed` returns why the node is quarantined, and `unfit` is the last result of `check_health`.
     return absence_reason(node_entry, silence) or roster.closed(node_entry.node, now) or node_entry.unfit
 
 

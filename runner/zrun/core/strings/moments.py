@@ -20,7 +20,9 @@ _DAY: Final = r"(?P<day>\d\d)"
 _ORDERS: Final = ((_YEAR, _MONTH, _DAY), (_DAY, _MONTH, _YEAR), (_MONTH, _DAY, _YEAR), (_MONTH, _DAY), (_DAY, _MONTH))
 _DATES: Final = tuple("[-_./]?".join(order) for order in _ORDERS)
 _CLOCK: Final = r"[-_./T ]{0,2}(?P<hour>\d\d)(?P<mark>[-_.:h]?)(?P<minute>\d\d)((?P=mark)\d\d([-_.]?\d{6})?)?"
+"""The time of day after a date, such as `-1200`, `T12:00:59` or `_12-00-59.123456`."""
 _UNIX_TIME: Final = r"(?<!\d)(?P<seconds>\d{10})(\.\d+|(\d{3}){0,3})(?!\d)"
+"""Seconds such as `1767268800` or `1767268800.25`, or the same in milli-, micro- or nanoseconds."""
 
 
 def mask_times(text: str, earliest: float, latest: float) -> str:
@@ -35,7 +37,8 @@ def mask_dates(text: str, earliest: float, latest: float) -> str:
 
 
 def _mask(text: str, clock: str, earliest: float, latest: float) -> str:
-    if sum(map(str.isdigit, text)) < 2:
+    """Mask each date of the period that is followed by the pattern `clock`, which may be empty."""
+    if sum(map(str.isdigit, text)) < 2:  # even the shortest date, such as `jan01`, has two digits
         return text
     replace = partial(_mask_if_within, earliest=earliest, latest=latest)
     for date in _DATES:

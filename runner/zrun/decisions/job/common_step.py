@@ -11,9 +11,6 @@ Each proposal has a new `sequence` number, which the answers repeat. For example
     1         0     41          43           step 0 only asks for their earliest steps
     2         43    agrees      44           node b has moved on meanwhile
     3         44    agrees      agrees       confirmed
-
-The attempt's record holds the proposal (`common`), its purpose (`common_for`), the last sequence number
-(`common_asked`), and the last one for which all nodes' answers were read (`common_read`).
 """
 
 from zrun.decisions.job.membership.nodes import all_members, members
@@ -29,6 +26,7 @@ def negotiate_common_step(job: Job, heard: str) -> None:
     if current is None or len(current.assignments) == 1:
         return
     purpose = _purpose(job, current)
+    # `current.common` is the latest proposal. Whenever its purpose changes, the negotiation starts over or ends.
     if purpose != current.common_for:
         current.common_for = purpose
         current.common = CommonStep(_next_sequence(current)) if purpose else None

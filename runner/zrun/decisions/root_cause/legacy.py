@@ -37,6 +37,7 @@ def upgrade_failure(failure: dict[str, Any]) -> dict[str, Any]:
     additions: dict[str, Any] = {"code": failure.get("kind"), "failed_ranks": []}
 
     if failure.get("kind") in ("setup", "launch"):
+        # Find the NAME of each "node NAME ". The lookahead allows the matches to overlap.
         additions["unreachable_nodes"] = re.findall(r"(?=node (\S+) )", message)
 
     if exception == "zrun.core.errors.BadLossError":

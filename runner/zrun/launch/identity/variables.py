@@ -74,10 +74,10 @@ def _shared_names(variables: Mapping[str, str]) -> set[str]:
     is_set_by_system = {
         "ENVIRONMENT": variables.get("ENVIRONMENT") == "BATCH",  # Slurm, PBS
         "WINDOW": "STY" in variables and len(variables.get("WINDOW", "")) == 1,  # screen
-        "LANG": "." in language or language in {"C", "POSIX"},
-        "COLUMNS": variables.keys() >= {"COLUMNS", "LINES"},
+        "LANG": "." in language or language in {"C", "POSIX"},  # a locale such as en_US.UTF-8, unlike LANG=de
+        "COLUMNS": variables.keys() >= {"COLUMNS", "LINES"},  # a terminal's size has both
         "LINES": variables.keys() >= {"COLUMNS", "LINES"},
-        "TEMP": variables.get("TEMP", "").startswith("/"),
+        "TEMP": variables.get("TEMP", "").startswith("/"),  # a folder, unlike the temperature TEMP=0.7
     }
     return {name for name, is_set in is_set_by_system.items() if is_set}
 

@@ -1,7 +1,8 @@
-"""Views sets. One of *atoms*, which are immutable values such as numbers, is saved. Any other is only compared.
+"""Describes a set among the script's variables as a View, the form in which a captured loop saves or compares a value.
 
-A View has a `shape`, which cannot be changed in place, a `content`, which can, and the `items` and `members` that the
-value holds. A resume cannot make a value of the kind FIXED, and only checks its shape.
+A set of *atoms*, which are immutable values such as numbers and strings, is saved and restored. A set of objects cannot
+be: objects hash by their addresses, so a restart could not tell which member is which. Such a set gets a View of the
+kind FIXED, for which a resume only checks that the new process has an equal description.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,27 +33,27 @@ def view_set(value: Any, view_of: Callable[[Any], View], held: Mapping[int, str]
 
 
 def is_saved_elsewhere(member: Any) -> bool:
-    """Whether a set need not look into this member."""
+    """Whether a set need not look into this member, because it is saved elsewhere or has no state."""
     return isinstance(member, (nn.Parameter, nn.Module, FunctionType))
 
 
 class _SetMembers:
     """Describes each member of one set by all that it holds, in a way that is equal in every process.
 
-    Objects hash by their addresses, so a restart could not tell which member is which. Such a set is only compared:
-    `{Tag("a"), Tag("b")}` gets a shape of two sorted strings, each "Tag DIGEST".
+    For example, each member of `{Tag("a"), Tag("b")}` is described as "Tag DIGEST". To compute that digest, `_digest`
+    and `_contents` call each other until they reach atoms.
     """
 
     def __init__(self, view_of: Callable[[Any], View], held: Mapping[int, str], members: Any) -> None:
         self._view_of = view_of
         self._held = held
         self._holders = [id(members)]
-        """The values through which the current one was reached."""
+        """The ids of the values that are being digested, from the set itself down to the current one."""
         self._visits_left = _MAX_IN_SET
         """How many more values may be visited before the set counts as too large."""
 
     def describe(self, member: Any) -> str:
-        """Raises UnseenError. Parameters, modules and functions are saved elsewhere or have no state."""
+        """Return the member's description. Raises UnseenError if it cannot be compared."""
         if (atom := atoms.encode(member)) is not MISSING:
             return repr(atom)
         if is_saved_elsewhere(member):
@@ -65,6 +66,7 @@ class _SetMembers:
             raise UnseenError(f"a set that holds {error}") from None
 
     def _digest(self, value: Any) -> str:
+        """Return a text that stands for the value and all that it holds. Raises NotDataError if that is too much."""
         if (atom := atoms.encode(value)) is not MISSING:
             return repr(atom)
         if id(value) in self._held:

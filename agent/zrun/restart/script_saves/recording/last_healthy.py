@@ -102,8 +102,10 @@ class LastHealthySave:
         except OSError as error:
             self._rank.warn(f"{root} was saved before the bad loss, and could not be preserved: {error}")
         if doomed_paths:
+            # The script is about to destroy the originals, so point the user to the backups from now on.
             self._report(choice.safe_step, choice.safe_backups)
 
     def _report(self, step: int, files: Collection[Path]) -> None:
+        """Tell the agent where the safe save is."""
         if files and self._rank.rank == 0:  # the others have written only their own parts of it
             self._rank.note(RankEventKind.HEALTHY_SAVE, step=step, path=os.path.commonpath(files))

@@ -30,6 +30,7 @@ def hook(cores: set[int], hooks: Patches) -> None:
 
     def new_group(group_size: int, group_rank: int, _ranks: Any, _backend: Any, store: Any, *_: Any, **__: Any) -> None:
         nonlocal is_first_group
+        # The folder holds what the `zrun` command above this process has recorded, such as its job's fields.
         if is_first_group and (folder := CommandFolder.from_env()):
             is_first_group = False
             _join_tasks(folder, store, group_rank, group_size, cores)
@@ -38,7 +39,12 @@ def hook(cores: set[int], hooks: Patches) -> None:
 
 
 def hook_second_start(hooks: Patches) -> None:
-    """Stop treating the files of the first start as earlier output, once the script is at its process group again."""
+    """In the script's second start, end the special treatment of the files that its first start has created.
+
+    A set-up that demands a new output folder would fail the second time. So while TASK_FOLDERS is set, zrun treats
+    those files like the output of an earlier attempt. The first start got only as far as the process group, so the
+    variable is dropped there.
+    """
 
     def new_group(*_: Any, **__: Any) -> None:
         env.drop(env.TASK_FOLDERS)
@@ -54,8 +60,9 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
     """
     variables = script_start.recorded().variables
     if not 1 < size <= int(variables["SLURM_STEP_NUM_TASKS"]):
-        return
+        return  # a group of one has nobody to join, and a group with more members than tasks is not made of tasks
 
+    # Unwrap torch's PrefixStores. Of the stores below them, only a TCPStore has a port.
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     task = _describe_task(folder)
@@ -73,14 +80,16 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
         options += [f"--master-addr={store.host}", f"--master-port={store.port}"]
 
         open_files.flush_all()  # the second start may assume that a file is complete if it exists
+        # A script may pin itself to a share of its cores. Undo that, or the second start would divide the share again.
         with suppress(OSError):
-            os.sched_setaffinity(0, cores)  # a script that takes its share of them must not divide that share again
+            os.sched_setaffinity(0, cores)
         script_start.run_again(options, task_folders.hand_over(folder.path), is_task=True)
     elif decision != tasks.NOT_TASKS and rank == 0:
         warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
 
 
 def _describe_task(folder: CommandFolder) -> tasks.Task:
+    """Return what this task tells the others in the vote."""
     start = script_start.recorded()
     variables = start.variables
     context = folder.context()
@@ -90,6 +99,7 @@ def _describe_task(folder: CommandFolder) -> tasks.Task:
         number=variables.get("SLURM_PROCID", ""),
         names=[context.name, *program[: 2 if program[:1] == ["-m"] else 1]],
         runs=context.runs,
+        # By looking for this folder, the others find out whether they share a file system with this task.
         own_folder=str(Path(context.runs, context.job)) if context.job else context.workdir,
         has_token=any(context.own_variables.get(name) for name in (env.TOKEN, env.TOKEN_FILE)),
         objection=_find_objection(context),
@@ -101,7 +111,7 @@ def _find_objection(context: CommandContext) -> str:
     start = script_start.recorded()
     is_worker = os.getpid() != _TASK_PID or sys.modules["multiprocessing"].parent_process() is not None
     if is_worker or lightning.has_added_ranks():
-        return tasks.NOT_TASKS
+        return tasks.NOT_TASKS  # the group's members are processes that the script has started itself
     if context.fields.get("observe"):
         return "zrun only observes, and so does not run their script again"
     if sys.modules["multiprocessing"].active_children():

@@ -63,6 +63,7 @@ def logs(
     )
     if attempt is not None and attempt != "all" and not attempt.isdecimal():
         raise UsageError(f"invalid attempt {attempt!r}", "use a number starting at 1, or `all`")
+    # A run that waits for Slurm prints nothing, perhaps for hours, so say what it is waiting for.
     if follow and slurm_record.read(target.folder) and "slurm_job" in (status := target.status()):
         console.say(f"zrun: {status['reason']}")
     show = console.put_json_line if as_json else show_line

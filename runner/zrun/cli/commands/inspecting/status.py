@@ -137,6 +137,7 @@ def _findings(view: StatusView) -> list[str]:
 
 def _history(view: StatusView) -> list[str]:
     """Format the latest attempts and incidents."""
+    # A closed incident is left out if it was only a short pause.
     notable = [incident for incident in view["incidents"] if incident["open"] or is_notable(incident, None)]
     attempts = view["attempts"]
     if view["state"] in {JobState.SETUP, JobState.STARTING}:
@@ -151,6 +152,7 @@ def _resume_point(view: StatusView) -> list[str]:
     if (point := view["resume_point"]) is None:
         return []
 
+    # A `condition` is set if the job's state may be out of date, and `live` if a coordinator has just answered.
     subject = "a fault now would make the job"
     if view["state"] in FINAL or view["condition"] == INTERRUPTED:
         subject = "the job would"
