@@ -28,8 +28,8 @@ from zrun.wire.report import Doing
 class SnapshotReplicator:
     """Keeps an agent's snapshot server and mirrors in step with its jobs."""
 
-    def __init__(self, port: SnapshotServer) -> None:
-        self._server = port
+    def __init__(self, server: SnapshotServer) -> None:
+        self._server = server
         self._mirrors: dict[str, JobMirrors] = {}
 
     def poll(self, jobs: Collection[JobRunner]) -> None:

@@ -208,7 +208,7 @@ class Checkpointer:
         restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
         folder = None if resume == "auto" else parse_location(resume)
         # With `others`, other runs' checkpoints in the directory are ignored. Without it, they are an error.
-        return restorer.preview(self.directory, folder, others=starts_elsewhere)
+        return restorer.preview(self.directory, folder, ignore_other_jobs=starts_elsewhere)
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -243,7 +243,7 @@ class Checkpointer:
             folder,
             train_state,
             fingerprint | {"seed": self._seed},
-            others=self._starts_elsewhere,
+            ignore_other_jobs=self._starts_elsewhere,
             committed=None if self._starts_elsewhere else self._committed,
         )
         if result.progress is None and snapshots.overwritten:

@@ -48,7 +48,7 @@ from zrun.coordinator.loop import run_cluster
 from zrun.coordinator.nodes.orders import PeerKeys
 from zrun.coordinator.notifier import run_notifier
 from zrun.coordinator.recovery import rebuild
-from zrun.coordinator.server.http import Listener, Server, fingerprint_token
+from zrun.coordinator.server.http import Listener, fingerprint_token
 from zrun.core import env
 from zrun.core.errors import LaunchError, UsageError
 from zrun.core.garbage import long_lived_objects
@@ -284,29 +284,28 @@ class Coordinator:
         3. `_announce` writes the address to coordinator.json.
         4. `_stop` sets the exit code and tells the server to exit, which ends `await serving`.
         """
-        gateway = self.gateway
-        server = self._server
         # Feed the cluster's changes to the dashboard. `touch` marks a job as changed.
         self.cluster.changed = self.changes.touch
         self.cluster.on_forgotten.append(self.changes.forget)
 
         embedded_run = RunFolder(self.home) if self.config.embedded else None
         async with (
-            run_cluster(self.cluster, self.journal, embedded_run, lambda why: self._lead_lost(server, why)),
+            run_cluster(self.cluster, self.journal, embedded_run, self._lead_lost),
             run_notifier(self.cluster, embedded=embedded_run is not None),
         ):
             for job in self.cluster.jobs:
                 self.changes.touch(job)
 
-            background_work = (
-                [self._announce, self._close_when_over, self._restore_files] if embedded_run else [self._announce]
-            )
-            tasks = [asyncio.create_task(work(server, gateway)) for work in background_work]
-            serving = asyncio.create_task(server.serve_until_stopped())
+            tasks = [asyncio.create_task(self._announce())]
             if embedded_run:
-                tasks.append(asyncio.create_task(self._mount_api_when_wanted(gateway, routers)))
+                tasks.append(asyncio.create_task(self._close_when_over()))
+                tasks.append(asyncio.create_task(self._restore_files()))
+
+            serving = asyncio.create_task(self._server.serve_until_stopped())
+            if embedded_run:
+                tasks.append(asyncio.create_task(self._mount_api_when_wanted(self.gateway, routers)))
             else:
-                await self._mount_api(gateway, routers)
+                await self._mount_api(self.gateway, routers)
 
             try:
                 await serving
@@ -359,12 +358,12 @@ class Coordinator:
         written = [job.run_files.read_verdict().get("state") in FINAL for job in self.cluster.jobs.values()]
         return 0 if self.config.embedded is None or all(written) else OVER_UNWRITTEN
 
-    async def _announce(self, server: Server, gateway: Gateway) -> None:
+    async def _announce(self) -> None:
         """Publish our address once serving. If the disk is full, clients that know the port can still connect."""
-        await server.up.wait()
+        await self._server.up.wait()
         # An embedded coordinator announces itself without the full API, because its job is waiting to launch.
         if self.config.embedded is None:
-            await gateway.mounted.wait()
+            await self.gateway.mounted.wait()
 
         address = self.listener.address
         if self.store is not None:
@@ -377,14 +376,14 @@ class Coordinator:
             self.log.warning("coordinator.json cannot be written", why=str(error))
         self.log.info("serving", address=address, why="started", jobs=len(self.cluster.jobs))
 
-    async def _restore_files(self, server: Server, gateway: Gateway) -> None:
+    async def _restore_files(self) -> None:
         """If the run directory is deleted, write our files again once the supervisor has restored the token."""
         folder = RunFolder(self.home)
         watch = deleted_files.DeletionWatch(folder.root)
         states: list[str] = []
 
         def is_restorable() -> bool:
-            return watch.is_deleted(folder.journal, time.monotonic()) and os.access(folder.token, 0)
+            return watch.is_deleted(folder.journal, time.monotonic()) and os.access(folder.token, os.F_OK)
 
         while True:
             await asyncio.sleep(deleted_files.CHECK_S)
@@ -399,19 +398,19 @@ class Coordinator:
                 watch.restore_own_log()
                 self.log.warning("restoring the run directory", why="it was deleted")
                 self.journal.restore_file()
-                await self._announce(server, gateway)
+                await self._announce()
                 for job in self.cluster.jobs.values():
                     job.run_files.restore(job.spec, job.state.incidents)
 
-    def _lead_lost(self, server: Server, why: str) -> None:
+    def _lead_lost(self, why: str) -> None:
         self.log.warning("leadership lost", why=why)
-        self._stop(server, LEAD_LOST)
+        self._stop(LEAD_LOST)
 
-    async def _close_when_over(self, server: Server, _gateway: Gateway) -> None:
-        await server.up.wait()  # the launching command must get to see the job
+    async def _close_when_over(self) -> None:
+        await self._server.up.wait()  # the launching command must get to see the job
         job = await close_when_over(self.cluster, self.config.linger_s)
         self.log.info("exiting", job=job, why="the job has finished")
-        self._stop(server, 0)
+        self._stop(0)
 
     def listen_to_signals(self) -> None:
         loop = asyncio.get_running_loop()
@@ -421,30 +420,30 @@ class Coordinator:
         loop.set_exception_handler(self._on_loop_error)
 
     def on_signal(self, number: signal.Signals) -> None:
-        server = self._server
         if number == signal.SIGTERM and self.config.outlasts_term:
             self.log.info("SIGTERM ignored", why="waiting for the job to stop first")
             return
         if number == signal.SIGTERM and running_jobs(self.cluster):
-            self._shutdown_task = self._shutdown_task or asyncio.create_task(self._stop_after_saves(server))
+            self._shutdown_task = self._shutdown_task or asyncio.create_task(self._stop_after_saves())
             return
         self.log.info("shutting down; jobs keep running", why=number.name)
-        self._stop(server, STOPPED_BY_SIGNAL)
+        self._stop(STOPPED_BY_SIGNAL)
 
-    async def _stop_after_saves(self, server: Server) -> None:
+    async def _stop_after_saves(self) -> None:
         self.log.info("shutting down once stopping jobs have saved; other jobs keep running", why="SIGTERM")
         await wait_for_final_saves(self.cluster)
-        if self.cluster.live or not self.config.embedded:  # otherwise _close_when_over releases the agents and exits
-            self._stop(server, STOPPED_BY_SIGNAL)
+        if self.config.embedded and not self.cluster.live:
+            return  # our only job has finished, so `_close_when_over` releases the agents and exits normally
+        self._stop(STOPPED_BY_SIGNAL)
 
     def _on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.log.error("internal error", why=str(context.get("message")), exc_info=context.get("exception"))
 
-    def _stop(self, server: Server, code: int) -> None:
-        if not server.should_exit:
+    def _stop(self, code: int) -> None:
+        if not self._server.should_exit:
             self.code = code
             self.changes.close()
-            server.should_exit = True
+            self._server.should_exit = True
 
 
 # --- logging

@@ -131,8 +131,9 @@ def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunc
 
 def _written(folder: RunFolder) -> history.Files:
     """Return the files that the script has saved, from the ledger in which the ranks record each of its saves."""
-    # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.
-    return history.replay(Ledger(folder.node(""), 0, 0).read())
+    # Reading covers all nodes. The node, attempt and rank matter only for writing, so these are placeholders.
+    ledger = Ledger(folder.node(""), attempt=0, rank=0)
+    return history.replay(ledger.read())
 
 
 def saved_files(folder: RunFolder) -> list[str]:

@@ -144,7 +144,13 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
             except OSError as error:
                 if error.errno != EADDRINUSE:
                     raise
-        yield Node({0: f"0-{host}", 1: host}.get(number, f"{host}-{number}"), number == 0)
+
+        if number == 0:
+            yield Node(f"0-{host}", first=True)
+        elif number == 1:
+            yield Node(host, first=False)
+        else:
+            yield Node(f"{host}-{number}", first=False)
 
 
 def listen_address(rendezvous: Rendezvous) -> str:

@@ -29,7 +29,7 @@ up to the host's, although none of them knows what the others hold.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.host.memory import MAX_SHARE
 
@@ -95,6 +95,13 @@ class Limits:
     """
 
 
+class _Freeing(NamedTuple):
+    """A use that was given up. It is stuck if it has not shrunk below `held` bytes by the `deadline`."""
+
+    deadline: float
+    held: int
+
+
 class MemoryBudget:
     """Remembers the ranks' peaks and the latest shortage across attempts, and derives the limits from each reading."""
 
@@ -102,9 +109,12 @@ class MemoryBudget:
         self.after_oom = False
         """An attempt of the job has run out of host memory, on any node."""
         self._setup_peaks: dict[int, int] = {}
-        self._ranks_peak = self._save_bytes = 0
-        self._stuck_at: dict[Use, tuple[float, int]] = {}
-        """(deadline, bytes) for each given-up use. It is stuck if it still holds that much after the deadline."""
+        """The most that each local rank has used before its first step."""
+        self._ranks_peak = 0
+        """The most that the ranks have used together."""
+        self._save_bytes = 0
+        """The last known size of a save of the script."""
+        self._freeing: dict[Use, _Freeing] = {}
         self._shortage_pool = 0
         """The pool at the latest shortage. Until `_shortage_until`, new allocations must fit into that pool too."""
         self._shortage_until = float("-inf")
@@ -134,7 +144,7 @@ class MemoryBudget:
         save_bytes = self._save_bytes // reading.nodes
 
         pool = reading.free // reading.nodes + sum(reading.held.values())
-        stuck = {use for use, (at, size) in self._stuck_at.items() if now >= at and reading.held.get(use, 0) >= size}
+        stuck = self._stuck_uses(reading, now)
         # What zrun may keep depends on the current pool, and what it may allocate on the lowest recent one.
         lowest_pool = min(pool, self._shortage_pool) if now < self._shortage_until else pool
         # How much more than now the ranks will need during the set-up after a restart.
@@ -149,20 +159,26 @@ class MemoryBudget:
         lasting = 0  # the part of `planned` that outlives the ranks
         for use in Use:
             held = reading.held.get(use, 0)
-            usable = pool - sum(reading.held[other] for other in stuck - {use})
-            keep_limit = _keepable(usable, reserve) - kept
+            # Memory that another use fails to free is lost to this one.
+            usable_pool = pool - sum(reading.held[other] for other in stuck - {use})
+            keep_limit = _keepable(usable_pool, reserve) - kept
             allocation_limit = _allocatable(lowest_pool, reserve, save_bytes) - planned
 
-            if not why and held > max(negligible, keep_limit):
+            if not why and held > max(negligible, keep_limit):  # a shortage begins
                 why = f"only {reading.free >> 20} MiB of host memory are free"
                 self._shortage_pool = lowest_pool
                 self._shortage_until = now + REMEMBER_S
 
+            # Snapshots and mirrors are still there during the next set-up, so both limits also apply to the smaller
+            # pool of that time.
+            blocks_setup = False
             if use in _OUTLIVE_RANKS:
-                allocation_limit = min(allocation_limit, _allocatable(lowest_pool - extra_for_setup, reserve) - lasting)
-            # A use that fits now must still be freed if the ranks' next set-up would not fit beside it.
-            crowds_setup = use in _OUTLIVE_RANKS and held > _keepable(pool - extra_for_setup, reserve) - lasting
-            if why or (crowds_setup and extra_for_setup and held > negligible):
+                setup_allocation_limit = _allocatable(lowest_pool - extra_for_setup, reserve) - lasting
+                setup_keep_limit = _keepable(pool - extra_for_setup, reserve) - lasting
+                allocation_limit = min(allocation_limit, setup_allocation_limit)
+                blocks_setup = extra_for_setup > 0 and held > max(negligible, setup_keep_limit)
+
+            if why or blocks_setup:
                 allowed[use] = negligible
                 if held > negligible:
                     given_up.append(use)
@@ -175,18 +191,28 @@ class MemoryBudget:
             if use in _OUTLIVE_RANKS:
                 lasting += expected
 
-        self._stuck_at = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
-        if given_up and not why:
+        self._freeing = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
+        if given_up and not why:  # there is no shortage, so `blocks_setup` was the cause
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
+
         # A save of the script can use whatever is left after twice the reserve and all that zrun may allocate.
         unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, save_bytes)
         for_state = max(self._save_bytes, reading.nodes * int(unallocated))
         return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
 
-    def _watch_freeing(self, use: Use, held: int, now: float) -> tuple[float, int]:
-        """Return the entry for `_stuck_at`. Its deadline starts over whenever the use has shrunk."""
-        before = self._stuck_at.get(use)
-        return before if before is not None and held >= before[1] else (now + FREE_WITHIN_S, held)
+    def _stuck_uses(self, reading: Reading, now: float) -> set[Use]:
+        return {
+            use
+            for use, freeing in self._freeing.items()
+            if now >= freeing.deadline and reading.held.get(use, 0) >= freeing.held
+        }
+
+    def _watch_freeing(self, use: Use, held: int, now: float) -> _Freeing:
+        """Return the record of a use that is given up. Its deadline starts over whenever the use has shrunk."""
+        before = self._freeing.get(use)
+        if before is not None and held >= before.held:
+            return before
+        return _Freeing(now + FREE_WITHIN_S, held)
 
 
 def _keepable(pool: float, reserve: float) -> float:
@@ -194,6 +220,6 @@ def _keepable(pool: float, reserve: float) -> float:
     return min(_KEEP_SHARE * pool, pool - reserve)
 
 
-def _allocatable(pool: float, reserve: float, state: int = 0) -> float:
+def _allocatable(pool: float, reserve: float, save_bytes: int = 0) -> float:
     """Return up to how much of the pool zrun may allocate."""
-    return min(MAX_SHARE * pool, pool - 2 * reserve - state)
+    return min(MAX_SHARE * pool, pool - 2 * reserve - save_bytes)

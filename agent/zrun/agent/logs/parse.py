@@ -190,7 +190,9 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
         return matches
 
     # Turn punctuation into spaces and pad each line, so that "[ERROR]" matches too. One pass serves all lines.
-    spaced_lines = " \n ".join(["", *lines, ""]).encode().translate(_WORDS_ALONE).decode("ascii").split("\n")[1:-1]
+    padded_text = " \n ".join(["", *lines, ""])
+    spaced_text = padded_text.encode().translate(_WORDS_ALONE).decode("ascii")
+    spaced_lines = spaced_text.split("\n")[1:-1]  # without the two empty lines that were added for the padding
     matches = [word in line for line in spaced_lines]
     for other in others:
         matches = [is_match or other in line for is_match, line in zip(matches, spaced_lines, strict=True)]

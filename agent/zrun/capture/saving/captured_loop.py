@@ -100,7 +100,7 @@ class CapturedLoop:
         # `training`, which ties them to this loop.
         self._sequence.continue_after(self._training.step)
         self._sequence.saver.adopt({"training": planned.training}, components.strategy, self._rank.rank)
-        self._sequence.saver.save_initial(None)
+        self._sequence.saver.save_initial(restored=None)
         loop_saver.on_first_state = partial(self.record_plan, planned)
         loop_saver.start(components, planned.training)
         return planned

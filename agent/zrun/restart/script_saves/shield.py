@@ -45,7 +45,7 @@ class Shield:
 
     The caller makes that call inside `watching`, and then calls `release`, or `undo` if a forced save has failed.
 
-    In a forced save, it holds whatever is about to be overwritten, renamed or deleted. If the save fails, all of that
+    In a forced save, the Shield holds whatever is about to be overwritten, renamed or deleted. If the save fails, that
     returns, and the new files go. If it succeeds, only what it has deleted returns.
 
     In any other call, it holds the extra saves of a folder that the program lists, so that no rotation counts them.

@@ -8,7 +8,7 @@ which, the flag is restored and reported.
 import ast
 from collections.abc import Iterable, Iterator
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zrun.state.attributes.effects import Effects, executed_nodes
 from zrun.state.attributes.method_source import (
@@ -31,6 +31,15 @@ class Verdict(Enum):
     UNSURE = "restore it, and report that"
 
 
+class _GuardedWork(NamedTuple):
+    """Statements that run or not, depending on a test of the marker."""
+
+    test: ast.AST
+    statements: list[ast.stmt]
+    always_sets_marker: bool
+    """False if the marker is set only in a nested block, such as a further `if`."""
+
+
 def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effects) -> Verdict:
     """Decide about a plain attribute whose saved value differs from the one that the new process has.
 
@@ -38,25 +47,38 @@ def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effe
     zrun saves (`on_state`), what a restart loses (`on_process`), or something that it cannot tell (`unknown`).
     """
     methods = source.using(type(owner), attribute)
+
+    # A special case: the attribute says how far a progress bar has been drawn. Unless the bar is saved too, the new
+    # process has a new bar at 0, so the attribute must start over with it.
     for method in methods:
         for bar in _bars_drawn_from(method.tree, attribute):
             if not effects.is_state(attributes_of(owner).get(bar)):
-                return Verdict.PROCESS  # the new process has a new progress bar, which starts at 0
+                return Verdict.PROCESS
 
     tests: list[ast.AST] = []
     depends_only_on_marker = False
     for method in methods:
-        for test, work, always_sets_marker in _guards(method.tree, attribute):
-            tests.append(test)
-            depends_only_on_marker |= always_sets_marker and not isinstance(test, ast.BoolOp)
-            effects.add(work, method, owner, skipped=attribute)
+        for work in _find_guarded_work(method.tree, attribute):
+            tests.append(work.test)
+            has_other_condition = isinstance(work.test, ast.BoolOp)  # as in `if not self.done and step == 100`
+            if work.always_sets_marker and not has_other_condition:
+                depends_only_on_marker = True
+            effects.add(work.statements, method, owner, skipped=attribute)
 
     if effects.on_process:
+        # The restart has lost this work, so it should run again. That is safe only if the work cannot change the saved
+        # state a second time, and if no other code needs the attribute's saved value.
         reads = sum(_count_reads(method.tree, attribute) for method in methods)
         has_other_readers = reads != sum(_count_reads(test, attribute) for test in tests)
-        return Verdict.UNSURE if has_other_readers or effects.on_state or effects.unknown else Verdict.PROCESS
-    # Work that also depends on the step or on a loss would not be done again by the framework's resume either.
-    return Verdict.UNSURE if effects.unknown and depends_only_on_marker else Verdict.STATE
+        if has_other_readers or effects.on_state or effects.unknown:
+            return Verdict.UNSURE
+        return Verdict.PROCESS
+
+    # Without zrun, a resumed script would repeat work that depends on the marker alone. Restoring the marker prevents
+    # that, which deserves a report if we cannot tell what the work does.
+    if effects.unknown and depends_only_on_marker:
+        return Verdict.UNSURE
+    return Verdict.STATE
 
 
 def _bars_drawn_from(tree: ast.AST, attribute: str) -> Iterator[str]:
@@ -68,8 +90,8 @@ def _bars_drawn_from(tree: ast.AST, attribute: str) -> Iterator[str]:
                     yield bar
 
 
-def _guards(tree: ast.AST, attribute: str) -> Iterator[tuple[ast.AST, list[Any], bool]]:
-    """Yield each test of the marker, the work that depends on it, and whether that work always sets the marker.
+def _find_guarded_work(tree: ast.AST, attribute: str) -> Iterator[_GuardedWork]:
+    """Yield the work that depends on each test of the marker.
 
     It recognizes three forms:
 
@@ -84,11 +106,14 @@ def _guards(tree: ast.AST, attribute: str) -> Iterator[tuple[ast.AST, list[Any],
 
         leaves_early = isinstance(node.body[-1], (ast.Return, ast.Continue))
         branches = [node.body, node.orelse, following if leaves_early else []]
+        # In the first two forms, the work is the branch that sets the marker. `executed_nodes` includes the nested
+        # blocks, whereas `branch` itself has only the top-level statements.
         marking_branches = [branch for branch in branches if _any_sets(executed_nodes(branch), attribute)]
-        for branch in marking_branches:  # the first two forms
-            yield node.test, branch, _any_sets(branch, attribute)
+        for branch in marking_branches:
+            yield _GuardedWork(node.test, branch, always_sets_marker=_any_sets(branch, attribute))
+        # In the third form, the marker is set after the `if`.
         if not marking_branches and _any_sets(following, attribute):
-            yield node.test, node.body, True
+            yield _GuardedWork(node.test, node.body, always_sets_marker=True)
 
 
 def _if_statements(tree: ast.AST) -> Iterator[tuple[ast.If, list[ast.stmt]]]:

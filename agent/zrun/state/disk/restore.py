@@ -94,18 +94,20 @@ class Restorer:
         train_state: TrainState,
         fingerprint: dict[str, Any],
         *,
-        others: bool,
+        ignore_other_jobs: bool,
         committed: int | None = None,
     ) -> RestoreResult:
         """Restore from `directory`, or else from `start_from`.
 
         `fingerprint` has the job's properties that the checkpoint must match. Another run's checkpoints in `directory`
-        are an error, unless `others` is set. They are then ignored.
+        are an error, unless `ignore_other_jobs` is set. They are then ignored.
 
         `committed` is a step that this job has saved in `directory`. Raises CheckpointError if it is set and no
         checkpoint is left.
         """
-        candidates, started_fresh = self._candidates(directory, start_from, committed, others=others)
+        candidates, started_fresh = self._candidates(
+            directory, start_from, committed, ignore_other_jobs=ignore_other_jobs
+        )
         skipped: list[dict[str, str]] = []
         for candidate in candidates:
             reason = self._read_or_skip(candidate, partial(self._load, candidate.place, train_state, fingerprint))
@@ -134,13 +136,15 @@ class Restorer:
             )
         return RestoreResult(None, None, skipped)
 
-    def preview(self, directory: StoragePath, start_from: StoragePath | None, *, others: bool) -> Progress | None:
+    def preview(
+        self, directory: StoragePath, start_from: StoragePath | None, *, ignore_other_jobs: bool
+    ) -> Progress | None:
         """Return the progress in the checkpoint that `restore` tries first, or None if no checkpoint is valid.
 
         Raises UnreadableError on every rank if any cannot tell.
         """
         try:
-            candidates, _ = self._candidates(directory, start_from, None, others=others)
+            candidates, _ = self._candidates(directory, start_from, None, ignore_other_jobs=ignore_other_jobs)
         except UnreadableError:
             raise
         except CheckpointError:  # they are another run's, which `restore` reports
@@ -161,14 +165,16 @@ class Restorer:
         return self._agree(None, 0)
 
     def _candidates(
-        self, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, others: bool
+        self, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, ignore_other_jobs: bool
     ) -> tuple[list[CheckpointFolder], bool]:
         """Return rank 0's list of checkpoints, newest first, and whether the newest attempt started from scratch."""
         answer = None
         problem = None
         if self._consensus.rank == 0:
             try:
-                answer = reads.retry(partial(self._survey, directory, start_from, committed, others=others))
+                answer = reads.retry(
+                    partial(self._survey, directory, start_from, committed, ignore_other_jobs=ignore_other_jobs)
+                )
             except StoreError as error:
                 problem = f"{error} ({error.hint})" if error.hint else str(error)
             except OSError as error:
@@ -183,7 +189,7 @@ class Restorer:
             raise CheckpointError(f"{missing} ({_MISSING_HINT})")
         candidates = [CheckpointFolder(*fields) for fields in listed]
         foreign = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {self._job})
-        if foreign and not others:
+        if foreign and not ignore_other_jobs:
             raise CheckpointError(
                 f"{directory} holds checkpoints of another run, {', '.join(foreign)}",
                 hint=_FRESH_HINT,
@@ -192,13 +198,13 @@ class Restorer:
         return candidates, started_fresh
 
     def _survey(
-        self, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, others: bool
+        self, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, ignore_other_jobs: bool
     ) -> _Survey:
         # First finish what a crash has interrupted: a checkpoint's replacement, or the commit of written files.
         commit.recover_replaced(directory)
         drafts.commit_finished(directory, self._job)
         return _Survey(
-            candidates=find_candidates(directory, start_from, self._job, ignore_other_jobs=others),
+            candidates=find_candidates(directory, start_from, self._job, ignore_other_jobs=ignore_other_jobs),
             started_fresh=newest_resume_step(claims(directory)) == 0,
             missing=describe_missing(directory, committed, self._job),
         )

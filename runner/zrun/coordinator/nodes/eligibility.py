@@ -41,21 +41,25 @@ def absence_reason(node_entry: NodeEntry, silence: float) -> str:
 
 def is_clock_synced(node_entry: NodeEntry, at: float, wall: float) -> bool:
     """Return whether the node's clock is and was in sync, so that `check_health` need not run again."""
-    return abs(at - wall) <= MAX_SKEW_S and node_entry.off_since == math.inf
+    was_synced = node_entry.off_since == math.inf  # otherwise it is the time at which a skew was first seen
+    return abs(at - wall) <= MAX_SKEW_S and was_synced
 
 
 def check_health(node_entry: NodeEntry, at: float, wall: float, silence: float) -> str:
-    """Return the node's health problem, or an empty string.
+    """Return the node's health problem, or an empty string. The caller stores it in `node_entry.unfit`.
 
-    `at` is the report's time on the node's clock. A skewed clock would misorder logs and failures.
+    The problem is either a skewed clock, or one that the node's agent has reported.
     """
-    skew_s = at - wall if at else 0.0
+    reported_problem = node_entry.vitals.unfit
+    skew_s = at - wall if at else 0.0  # 0 means that the report has no time
     if abs(skew_s) <= MAX_SKEW_S:
         node_entry.off_since = math.inf
-        return node_entry.vitals.unfit
+        return reported_problem
 
     node_entry.off_since = min(node_entry.off_since, silence)
-    if silence - node_entry.off_since < SKEW_GRACE_S:  # the report may have waited in our socket during a stall
-        return node_entry.vitals.unfit
+    if silence - node_entry.off_since < SKEW_GRACE_S:
+        return reported_problem
+    if node_entry.unfit:
+        return node_entry.unfit  # keep the earlier text, which would otherwise change with each measurement
     direction = "ahead of" if skew_s > 0 else "behind"
-    return node_entry.unfit or f"its clock is {abs(skew_s):.0f} s {direction} the coordinator's"
+    return f"its clock is {abs(skew_s):.0f} s {direction} the coordinator's"

@@ -20,8 +20,8 @@ from zrun.wire.order import CommonStep, End
 from zrun.wire.report import CommonAnswer
 
 
-def negotiate_common_step(job: Job, heard: str) -> None:
-    """Advance the negotiation, if one is needed. Called after each event, with the node that it reports on, if any."""
+def negotiate_common_step(job: Job, reporting_node: str) -> None:
+    """Advance the negotiation, if one is needed. Called after each event, with the node that it is about, if any."""
     current = job.current
     if current is None or len(current.assignments) == 1:
         return
@@ -31,7 +31,7 @@ def negotiate_common_step(job: Job, heard: str) -> None:
         current.common_for = purpose
         current.common = CommonStep(_next_sequence(current)) if purpose else None
     if current.common is not None and not current.common.confirmed:
-        current.common = _advance(job, current, current.common, heard)
+        current.common = _advance(job, current, current.common, reporting_node)
 
 
 def _purpose(job: Job, current: AttemptRecord) -> str:
@@ -48,28 +48,32 @@ def _next_sequence(current: AttemptRecord) -> int:
     return current.common_asked
 
 
-def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, heard: str) -> CommonStep:
-    """Return the proposal after the nodes' answers: a later one, a confirmed one, or the same.
-
-    The first proposal has step 0, and only asks for each node's earliest step. To keep a round of reports linear, all
-    answers are read only for a new proposal and after the last one. In between, only that of the node `heard` is read.
-    """
+def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, reporting_node: str) -> CommonStep:
+    """Return the proposal after the nodes' answers: a later one, a confirmed one, or the same."""
 
     def answer_of(node: Member) -> CommonAnswer | None:
         answer = node.common if node.attempt == current.number else None
         return answer if answer is not None and answer.sequence == proposal.sequence else None
 
+    # "answered" is only a key, under which `all_members` remembers where to continue its search.
     all_answered = all_members(job, "answered", lambda node: answer_of(node) is not None)
-    reporting_nodes = [job.nodes[heard]] if current.assignment_of(heard) else []
-    nodes = members(job) if all_answered or current.common_read != proposal.sequence else reporting_nodes
+
+    # Reading every node's answer after every node's report would take quadratic time. So all are read only for a new
+    # proposal, and once the last one has come. In between, only the reporting node's answer is read.
+    is_new_proposal = current.common_read != proposal.sequence
+    reporting_nodes = [job.nodes[reporting_node]] if current.assignment_of(reporting_node) else []
+    nodes = members(job) if all_answered or is_new_proposal else reporting_nodes
     current.common_read = proposal.sequence
 
+    # A node that does not agree names its earliest step. The opening question (step 0) waits for those of all nodes,
+    # whereas a real proposal has failed as soon as one node objects.
     objections = [answer for answer in map(answer_of, nodes) if answer is not None and not answer.agreed]
-    if objections and (proposal.step or all_answered):
-        step = max(answer.step for answer in objections)
-        return CommonStep(
-            _next_sequence(current), max(step, proposal.step + 1), raised=proposal.raised + bool(proposal.step)
-        )
+    is_opening_question = proposal.step == 0
+    if objections and (all_answered or not is_opening_question):
+        latest_step = max(answer.step for answer in objections)
+        # `raised` counts the proposals that came too late. The higher it is, the further ahead the nodes answer.
+        raised = proposal.raised if is_opening_question else proposal.raised + 1
+        return CommonStep(_next_sequence(current), max(latest_step, proposal.step + 1), raised=raised)
     if all_answered:
         return CommonStep(proposal.sequence, proposal.step, confirmed=True, raised=proposal.raised)
     return proposal

@@ -25,11 +25,13 @@ _MAX_DEPTH_IN_SET: Final = 48
 def view_set(value: Any, view_of: Callable[[Any], View], held: Mapping[int, str]) -> View:
     """View a set. `view_of` views any other value, and `held` names the models' objects by id."""
     encoded = [atoms.encode(item) for item in value]
-    if any(item is MISSING for item in encoded):  # their order differs between processes, so it is only compared
-        return View(Kind.FIXED, sorted(map(_SetMembers(view_of, held, value).describe, value)))
+    if any(item is MISSING for item in encoded):  # some member is not an atom
+        members = _SetMembers(view_of, held, value)
+        return View(Kind.FIXED, shape=sorted(map(members.describe, value)))
+
     # Numbers hash alike in every process, so their order can be restored. Strings do not.
     has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
-    return View(Kind.SET, name_of(type(value)), encoded if has_fixed_order else sorted(encoded, key=repr))
+    return View(Kind.SET, shape=name_of(type(value)), content=encoded if has_fixed_order else sorted(encoded, key=repr))
 
 
 def is_saved_elsewhere(member: Any) -> bool:
@@ -83,14 +85,19 @@ class _SetMembers:
         return digest
 
     def _contents(self, value: Any) -> Any:
+        """Return plain data that stands for the value, for `bulk.digest` to hash."""
         if isinstance(value, (str, bytes)) or (isinstance(value, CONTAINERS) and bulk.is_large(value)):
-            return value
+            return value  # hashed as a whole, which is faster than a visit to each item
         if isinstance(value, (set, frozenset)):
             return sorted(map(self._digest, value))
         view = self._view_of(value)
-        if view.kind is Kind.TABLE:
+        if view.kind is Kind.TABLE:  # a library's table of data
             return bulk.rows_of(value)
-        content = None if view.kind is Kind.FUNCTION else view.content  # its line moves with any edit above it
-        data = None if view.data is None else bulk.digest(view.data)
-        parts = [*(view.keys or ()), *view.items, *view.members.values()]
-        return [repr([view.shape, content, data, *view.members]), *map(self._digest, parts)]
+
+        # A function's content has its line number, which any edit above it would change.
+        content = None if view.kind is Kind.FUNCTION else view.content
+        memory_digest = None if view.data is None else bulk.digest(view.data)
+        # For `Tag("a")`, the description has the class and the attribute's name, and the only inner value is "a".
+        inner_values = [*(view.keys or ()), *view.items, *view.members.values()]
+        description = repr([view.shape, content, memory_digest, *view.members])
+        return [description, *map(self._digest, inner_values)]

@@ -83,7 +83,9 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
         # A script may pin itself to a share of its cores. Undo that, or the second start would divide the share again.
         with suppress(OSError):
             os.sched_setaffinity(0, cores)
-        script_start.run_again(options, task_folders.hand_over(folder.path), is_task=True)
+        # `hand_over` lists the files that this start has created, and returns the variable TASK_FOLDERS.
+        added_variables = task_folders.hand_over(folder.path)
+        script_start.run_again(options, added_variables, is_task=True)
     elif decision != tasks.NOT_TASKS and rank == 0:
         warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
 
@@ -93,11 +95,12 @@ def _describe_task(folder: CommandFolder) -> tasks.Task:
     start = script_start.recorded()
     variables = start.variables
     context = folder.context()
-    program = start.program
+    # The program without its arguments: ["-m", "package.train"] or ["train.py"].
+    program = start.program[:2] if start.program[:1] == ["-m"] else start.program[:1]
     return tasks.Task(
         step=f"{variables.get('SLURM_JOB_ID')}.{context.slurm_step}",
         number=variables.get("SLURM_PROCID", ""),
-        names=[context.name, *program[: 2 if program[:1] == ["-m"] else 1]],
+        names=[context.name, *program],
         runs=context.runs,
         # By looking for this folder, the others find out whether they share a file system with this task.
         own_folder=str(Path(context.runs, context.job)) if context.job else context.workdir,
