@@ -3,6 +3,7 @@
 import io
 
 from zrun.cli.output.display import Display
+from zrun.cli.output.rank_output import RankLines
 from zrun.decisions.views.decoding import decode_status
 
 
@@ -34,3 +35,15 @@ def test_a_terminal_keeps_only_the_last_state_of_a_bar(monkeypatch):
 def test_a_file_gets_a_line_for_each_stored_state(capsys):
     show_bar_and_json()
     assert capsys.readouterr().out.splitlines()[:3] == ["[rank 0] 10%", "[rank 0] 50%", "[rank 0] 100%"]
+
+
+def test_a_large_backlog_is_shown_before_the_next_attempt(make_run, write_log):
+    folder = make_run("gpt2-0000aa")
+    write_log(folder, 1, 0, ["x" * (1 << 20)] * 14)
+    write_log(folder, 2, 0, ["restarted"])
+
+    reader = RankLines(folder)
+    steps = []
+    while lines := list(reader.new()):
+        steps += [line["step"] for line in lines]
+    assert steps == list(range(15))

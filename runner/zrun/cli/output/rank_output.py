@@ -61,12 +61,16 @@ class RankLines:
         while True:
             later_attempts = [attempt for attempt in files.attempts(self._folder) if attempt > self._attempt]
             self._follow_new_ranks()
+            has_backlog = False
             for follower in self._followers.values():
                 yield from follower.read()
-                # One read returns a few MiB at most. This log is about to be left for good, so read once more.
-                if later_attempts:
-                    yield from follower.read()
-            if not later_attempts:
+                # One read returns a few MiB at most. Only an empty one shows that the log can be left for good.
+                if later_attempts and (more_lines := follower.read()):
+                    has_backlog = True
+                    yield from more_lines
+
+            # A backlog is left to the next call, so that the viewer handles signals and holds little in memory.
+            if has_backlog or not later_attempts:
                 return
             self._attempt = later_attempts[0]
             self._followers = {}
