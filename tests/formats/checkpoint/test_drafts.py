@@ -118,3 +118,12 @@ def test_a_draft_does_not_undo_a_rollback(folder):
     saver.save(state, Progress(3), {})
     saver.roll_back(3)
     assert saver.restore(state, "auto", {}).progress.step == 3
+
+
+def test_the_listing_tells_a_finished_draft_from_a_failed_save(folder, capsys):
+    assert main(["ckpt", "ls", str(folder.parent)]) == 0
+    assert "fully written" in capsys.readouterr().out
+
+    next(folder.glob("rank-1.*.json")).unlink()
+    assert main(["ckpt", "ls", str(folder.parent)]) == 0
+    assert "unfinished save" in capsys.readouterr().out

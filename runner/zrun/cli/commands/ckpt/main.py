@@ -18,7 +18,7 @@ from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.decisions.views.decoding import decode_status
-from zrun.formats.checkpoint import manifest, pins, pruning
+from zrun.formats.checkpoint import drafts, manifest, pins, pruning
 from zrun.formats.checkpoint.manifest import CheckpointInfo
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
@@ -223,16 +223,20 @@ def _rows(directory: StoragePath) -> list[dict[str, Any]]:
 
 
 def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
-    """List the temporary directories of unfinished saves, which are never loaded but use space."""
+    """List the temporary directories of unfinished saves, which use space but are not checkpoints yet."""
     now = datetime.now(UTC).timestamp()
     # `unfinished` knows each directory's step and attempt, and `leftovers` its size and age.
     leftovers = {leftover.path: leftover for leftover in pruning.leftovers(directory, now)}
+    finished_drafts = {draft.folder for draft, _ in drafts.find_finished(directory)}
     rows = []
     for path, step, attempt in reversed(pruning.unfinished(directory)):
         leftover = leftovers.get(path)
         if leftover is None:
             continue  # a running job has begun this save between the two scans
         reason = f"{leftover.what}; last written {console.format_duration(leftover.age_s)} ago"
+        if path in finished_drafts:
+            # Its state is not `complete`, because that promises a checkpoint that can be verified or exported.
+            reason = "fully written, but not yet committed; keep it, because resuming the job completes it"
         rows.append(
             {
                 **to_row(CheckpointInfo(path, step, "partial", reason)),
