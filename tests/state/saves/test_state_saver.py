@@ -8,7 +8,9 @@ from tests.state.session.epoch_loops import attempt
 
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.formats.checkpoint.manifest import scan
-from zrun.state.components.progress import Progress
+from zrun.restart.saves.save_interval import SaveClock
+from zrun.state.checkpointer import Checkpointer
+from zrun.state.components.progress import Progress, RestoreResult
 from zrun.state.components.train_state import TrainState
 from zrun.state.saves.state_saver import StateSaver
 from zrun.watch.rank.context import current_rank
@@ -60,3 +62,11 @@ def test_another_loop_saves_periodically_stops_and_resumes(tmp_path):
         (resumed := Trainer()).train(5)
     assert (resumed.steps_run, resumed.model[0].item()) == ([4, 5], 15)
     assert [found.step for found in scan(tmp_path)] == [5, 4, 3, 2]
+
+
+@pytest.mark.parametrize(("tier", "disk_step"), [("disk", 9), ("memory", 2), ("peer", 2)])
+def test_the_steps_of_a_restored_snapshot_count_as_unsaved(tmp_path, tier, disk_step):
+    restore = patch.object(Checkpointer, "restore", return_value=RestoreResult(Progress(9), None, tier=tier))
+    with attempt(tmp_path, committed=2), restore, patch.object(SaveClock, "resumed") as resumed:
+        Trainer().train(9)
+    resumed.assert_called_once_with(9, disk_step)

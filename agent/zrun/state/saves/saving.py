@@ -207,7 +207,7 @@ class CheckpointManager:
             self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
             # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
             # checkpoint, whose step the coordinator passes as `committed`.
-            disk_step = (context.settings.committed or 0) if self._from_local_snapshot else progress.step
+            disk_step = progress.step if restored.tier == "disk" else (context.settings.committed or 0)
             self._clock.resumed(progress.step, disk_step)
 
         if self._rank == 0:
