@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from zrun.cli.commands.table import COMMANDS, GROUPS
 from zrun.cli.main import main
 from zrun.cli.output.tunnel import tunnel_advice
 from zrun.client import disk_use, registry
+from zrun.client.http import Client
 from zrun.core.auth.tokens import Grant, Scope, read
 from zrun.core.errors import Exit
 from zrun.core.run_dir import RunFolder
@@ -423,6 +425,26 @@ def test_events_come_in_order_with_their_causes(make_run: MakeRun, capsys: Captu
     assert capsys.readouterr().out == "t1  #2  Submitted\nt1  because #2  state\n"
     assert main(["events", "--json", "--tail", "1"]) == 0
     assert json.loads(capsys.readouterr().out)["because"] == 2
+
+
+def test_events_are_followed_without_a_local_folder(
+    make_run: MakeRun, coordinator: Any, monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
+    fake = coordinator(make_run("gpt2-0000aa"))
+    shutil.rmtree(fake.folder.root)
+    records = [{"n": 1}, {"n": 2}, {"because": 2, "decision": "state"}, {"n": 3}]
+    lengths = itertools.count(2)
+
+    def read_growing_log(*_: Any, tail: int, after: int = 0) -> dict[str, Any]:
+        written = records[: next(lengths)]
+        if written == records:
+            fake.status["state"] = "SUCCEEDED"
+        return {"events": [record for record in written if record.get("n", record.get("because")) > after][-tail:]}
+
+    monkeypatch.setattr(Client, "read", read_growing_log)
+    monkeypatch.setenv("ZRUN_TOKEN", "secret")
+    assert main(["events", "gpt2-0000aa", "--follow", "--json", "--tail", "1", "--coordinator", fake.address]) == 0
+    assert [json.loads(line) for line in capsys.readouterr().out.splitlines()] == records[1:]
 
 
 def test_describe_shows_the_resolved_settings(make_run: MakeRun, capsys: Captured) -> None:

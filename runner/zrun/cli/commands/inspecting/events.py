@@ -1,7 +1,7 @@
 """`zrun events`: tells what happened to a job, or lists every record with the event that caused it."""
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import click
@@ -11,9 +11,11 @@ from zrun.cli.output import console
 from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
 from zrun.client.lookup import Target
+from zrun.core.errors import UnreachableError
 from zrun.formats.logs.follow import FileFollower
 
 _LONGEST = 2000
+_REMOTE_POLL_S = 0.5
 
 
 @job_command
@@ -38,10 +40,14 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
 
     if target.folder is None:
         # The run is known only to a coordinator. The default format has no line for some records, so it may need
-        # more than `tail` of them.
-        limit = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) else MAX_REMOTE_LINES
+        # more than `tail` of them. Following needs all records of the last event, to tell which ones are new.
+        limit = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) and not follow else MAX_REMOTE_LINES
         with target.client() as client:
-            show(client.read(target.job, "events", tail=limit)["events"], tail)
+            records = client.read(target.job, "events", tail=limit)["events"]
+        show(records, tail)
+        if follow:
+            for new_records in _follow_coordinator(target, records):
+                show(new_records)
         return 0
 
     follower = FileFollower(target.folder.events)
@@ -55,6 +61,28 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
             break
         time.sleep(0.2)
     return 0
+
+
+def _follow_coordinator(target: Target, known_records: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
+    """Yield the records that come after `known_records`, until the job has finished."""
+    with target.client() as client:
+        while True:
+            has_ended = is_over(target)
+            time.sleep(_REMOTE_POLL_S)
+
+            # The last event is read again, because decisions and remarks may have been added under its number.
+            last_record = known_records[-1] if known_records else {}
+            last_number = last_record.get("n") or last_record.get("because") or 1
+            try:
+                records = client.read(target.job, "events", tail=MAX_REMOTE_LINES, after=last_number - 1)["events"]
+            except UnreachableError:  # event numbers stay valid across a coordinator restart
+                records = []
+
+            if new_records := [record for record in records if record not in known_records]:
+                known_records = records
+                yield new_records
+            elif has_ended:
+                return
 
 
 def _story_formatter() -> Callable[[dict[str, Any]], str]:
