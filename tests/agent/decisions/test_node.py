@@ -160,6 +160,17 @@ def test_a_save_whose_ranks_do_not_come_ends_in_term_and_kill() -> None:
     assert any(isinstance(action, a.KillAll) for action in play.at(due))
 
 
+@pytest.mark.parametrize(("second_request_s", "deadline_s"), [(200.0, 320.0), (550.0, 600.0)])
+def test_a_shorter_grace_counts_from_its_own_request(second_request_s: float, deadline_s: float) -> None:
+    play = Play().running()
+    play.say(ending(1, End.SAVE, 600.0))
+    started = play.now
+    play.at(started + second_request_s)
+    actions = play.say(ending(1, End.SAVE, 120.0)) + play.at(started + deadline_s - 1)
+    assert not any(isinstance(action, a.SignalRanks | a.KillAll) for action in actions)
+    assert any(isinstance(action, a.SignalRanks) for action in play.at(started + deadline_s + 1))
+
+
 def test_an_exit_after_our_signal_is_secondary_and_an_earlier_exception_is_not() -> None:
     play = Play().running()
     words = {"kind": "last-words", "final": False, "exception": "ValueError", "message": "x", "at": 900.0, "step": 3}

@@ -86,12 +86,20 @@ def cut_off(state: NodeState, why: str, unix: float) -> None:
 
 
 def begin_ending(state: NodeState, ending: Ending) -> None:
-    """Adopt this ending. Its time starts over only if it begins at another stage than the previous ending."""
+    """Adopt this ending, and set its deadline."""
     record = state.record
-    if record.ending is None or record.ending.how != ending.how:
+    previous = record.ending
+    if previous is None or previous.how != ending.how:
         record.ending_since = state.now
+        record.ending_until = state.now + ending.within_s
+    elif ending.within_s < previous.within_s:
+        # A stop with 120 s of grace may come 200 s into a preemption's save. Counted from the preemption, its grace
+        # would be over already, and the save would be cut off.
+        record.ending_until = min(record.ending_until, state.now + ending.within_s)
+    else:
+        record.ending_until = max(record.ending_until, record.ending_since + ending.within_s)
+
     record.ending = ending
-    record.ending_until = record.ending_since + ending.within_s
     if state.doing != Doing.STOPPING:
         state.transition(Doing.STOPPING)
 
