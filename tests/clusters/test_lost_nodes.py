@@ -11,8 +11,8 @@ import pytest
 from tests.clusters.slurm import Slurm, free_ports
 from tests.e2e.conftest import ZRUN
 
+from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.drafts import is_written_snapshot
-from zrun.formats.checkpoint.manifest import newest_complete, scan
 
 pytestmark = pytest.mark.long
 

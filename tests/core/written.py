@@ -7,7 +7,8 @@ import random
 from dataclasses import dataclass
 from pathlib import Path
 
-from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, folder_name
+from zrun.formats.checkpoint.directory import folder_name
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry
 from zrun.formats.checkpoint.safetensors import ITEM_BYTES, Entry, encode_header, sort_entries
 
 

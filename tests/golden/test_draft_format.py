@@ -8,7 +8,7 @@ import torch
 from tests.state.threads import Wires
 
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas

@@ -11,6 +11,7 @@ from tests.state.threads import Wires
 from tests.support.golden.releases import GOLDEN, each_release
 
 from zrun.formats.checkpoint import manifest as manifests
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.export import export
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
@@ -53,7 +54,7 @@ def test_each_rank_reads_its_state_from_format_3(rank):
 
 
 def test_format_3_is_listed_verified_exported_and_resharded(tmp_path):
-    (found,) = manifests.scan(RECORDED.parent)
+    (found,) = scan(RECORDED.parent)
     assert (found.state, found.manifest.format, verify(RECORDED).problems) == ("complete", 3, [])
     export(RECORDED, tmp_path / "out", consolidate=True, only_model=False)
     exported = load_file(tmp_path / "out" / "checkpoint.safetensors")
@@ -73,7 +74,7 @@ def test_the_format_of_each_release_is_verified_and_read_whole(release, tmp_path
         for one in files:
             (path := tmp_path.joinpath(*Path(one.name).parts[-2:])).parent.mkdir(exist_ok=True)
             path.write_bytes(archive.extractfile(one).read())
-    folder = manifests.scan(tmp_path)[0].path
+    folder = scan(tmp_path)[0].path
     manifest = manifests.read(folder)
     written = 2 if release.name in {"0.1.0", "0.2.0"} else 3
     assert (manifest.format, verify(folder).problems) == (written, [])
@@ -96,7 +97,7 @@ def partly_frozen(first):
 @pytest.mark.parametrize("source", ["the script", "the store"])
 def test_format_4_is_verified_and_gets_its_frozen_tensors(source, tmp_path):
     directory = shutil.copytree(GOLDEN / "manifest-4", tmp_path / "checkpoints")
-    (found,) = manifests.scan(directory)
+    (found,) = scan(directory)
     assert (found.state, found.manifest.format, verify(found.path).problems) == ("complete", 4, [])
     assert found.manifest.omitted.bytes == 4 * 6100
     model = partly_frozen(9.0)

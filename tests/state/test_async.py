@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress, SaveOutcome
 from zrun.state.components.train_state import TrainState

@@ -14,7 +14,7 @@ import torch
 from tests.support.state.checkpointer import Folder, Job, save, saved
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.manifest import CONTROL, scan, unmark_damaged
+from zrun.formats.checkpoint.directory import CONTROL, scan, unmark_damaged
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState

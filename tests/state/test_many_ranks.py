@@ -15,8 +15,9 @@ from torch import nn
 
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.local import LocalFolder
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.export import export
-from zrun.formats.checkpoint.manifest import read, scan
+from zrun.formats.checkpoint.manifest import read
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress

@@ -11,7 +11,7 @@ from tests.storage_faults.attempts import Plan, Point, prepared_process
 from tests.storage_faults.nodes import NEWEST_STEP, Allocation
 
 from zrun.core.ipc.snapshots import list_snapshot_files
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 
 pytestmark = [pytest.mark.system("gcc"), pytest.mark.extended]

@@ -8,7 +8,7 @@ import pytest
 from tests.storage_faults.attempts import Job, Plan, Point, prepared_process
 from tests.storage_faults.sweep import SCENARIOS, Sweep
 
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 
 pytestmark = [pytest.mark.system("gcc"), pytest.mark.extended]
 

@@ -26,8 +26,9 @@ from zrun.convert import components, lazy, sources
 from zrun.convert.torch_files import parsing
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.strings.formatting import current_timestamp
+from zrun.formats.checkpoint.directory import folder_name
 from zrun.formats.checkpoint.export import new_directory, require_new
-from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry, folder_name
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry
 from zrun.restart.models.byte_view import dtype_name
 from zrun.state.components.imported import IMPORTED
 from zrun.state.components.optimizer import encode_settings

@@ -10,7 +10,8 @@ import torch
 from zrun.convert import torch_files
 from zrun.convert.lazy import defer
 from zrun.core.errors import CheckpointError, DamagedError, NotFoundError, UsageError
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST
+from zrun.formats.checkpoint.directory import CONTROL
+from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.formats.checkpoint.safetensors import HeaderEntry
 from zrun.restart.models.byte_view import dtype_of, view_of
 from zrun.state.tensors.safetensors_file import read_header

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 def install(rank: "RankContext") -> None:
     """Set ZRUN_RESUME_STEP from the newest checkpoint, without verifying it. The hook table installs the rest."""
     from zrun.core.storage.path import parse_location
-    from zrun.formats.checkpoint.manifest import newest_step
+    from zrun.formats.checkpoint.directory import newest_step
 
     directory = env.get(env.CHECKPOINT_DIR)
     resume = rank.settings.resume

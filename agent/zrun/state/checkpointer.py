@@ -1,7 +1,7 @@
 """The rank-side entry point for restoring and saving a job's checkpoints.
 
 A save copies the state and writes it in the background while training continues. At most one save is in flight.
-zrun.formats.checkpoint.manifest describes the directory layout and which checkpoints are valid.
+zrun.formats.checkpoint.directory describes the layout and which checkpoints are valid.
 
 Three terms recur. A *fingerprint* holds the job's properties that a resume must find unchanged, such as the seed. A
 *claim* is a file by which an attempt takes the directory over from earlier ones. A `Consensus` is zrun's own connection

@@ -9,7 +9,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.manifest import CONTROL, folder_name, scan
+from zrun.formats.checkpoint.directory import CONTROL, folder_name, scan
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
 

@@ -22,7 +22,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.drill.faults import ScheduledFault
 from zrun.drill.traces import RunTrace
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 
 SUPERVISOR_FACTS: Final = "supervisor.json"
 """Written to the run directory by the supervisor: {coordinator: {pid}, agent: {pid}}."""

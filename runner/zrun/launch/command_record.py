@@ -15,7 +15,7 @@ from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.directory import CONTROL
 from zrun.launch.identity.invocation import Invocation
 from zrun.launch.identity.values import Identity
 from zrun.spec.job import JobSpec

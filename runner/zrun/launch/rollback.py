@@ -9,7 +9,8 @@ from zrun.core.batches.bad_samples import batches_among
 from zrun.core.batches.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
-from zrun.formats.checkpoint.manifest import Manifest, scan
+from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.spec.job import spec_from_dict
 
 MAX_SKIPPED: Final = 5000

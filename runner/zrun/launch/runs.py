@@ -24,7 +24,8 @@ from zrun.core.resume_point import Obstacle, ResumeKind, SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.formats.checkpoint import drafts, manifest
+from zrun.formats.checkpoint import drafts
+from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.probe import parse_result
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.file_types import Kind
@@ -115,7 +116,7 @@ def _has_checkpoint(folder: RunFolder) -> bool:
         return True
     try:
         # A *draft* is an uncommitted checkpoint. A finished one has all its files, and the next attempt commits it.
-        return manifest.newest_complete(directory) is not None or bool(drafts.find_finished(directory, folder.job))
+        return newest_complete(directory) is not None or bool(drafts.find_finished(directory, folder.job))
     except OSError:
         return True
 
@@ -290,7 +291,7 @@ def check_checkpoints(
 
 def _scan_directory(directory: Path) -> list[dict[str, Any]]:
     try:
-        checkpoints = manifest.scan(directory, tensors=False)
+        checkpoints = scan(directory, tensors=False)
     except OSError as error:
         raise UsageError(f"checkpoint.dir {directory} cannot be read: {error.strerror}") from error
     manifests = [save.manifest for save in checkpoints if save.manifest]

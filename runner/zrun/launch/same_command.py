@@ -33,7 +33,7 @@ from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
-from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
@@ -137,8 +137,8 @@ class Command:
         # A copy in zrun's control folder beside the checkpoints outlives the run directory, and allows an adoption.
         if (directory := self._checkpoint_dir()) is not None:
             with suppress(OSError):  # the ranks report a directory that they cannot write
-                make_shared_folder(directory / manifest.CONTROL)
-                record.write(directory / manifest.CONTROL)
+                make_shared_folder(directory / CONTROL)
+                record.write(directory / CONTROL)
                 fcntl.flock(_open_lock(directory), fcntl.LOCK_SH | fcntl.LOCK_NB)  # held until this process exits
 
     def resume_advice(self, job: str) -> str:
@@ -195,7 +195,7 @@ class Command:
         if (directory := self._checkpoint_dir()) is None or self.spec.checkpoint.resume == "never":
             return None
 
-        record = command_record.read(directory / manifest.CONTROL)
+        record = command_record.read(directory / CONTROL)
         # Without `--resume=JOB`, the record beside the checkpoints names the run.
         if not job:
             if record is None or not self._may_adopt(record):
@@ -203,13 +203,11 @@ class Command:
             job = record.folder.job
 
         try:
-            manifests = [
-                checkpoint.manifest for checkpoint in manifest.scan(directory, tensors=False) if checkpoint.manifest
-            ]
+            manifests = [checkpoint.manifest for checkpoint in scan(directory, tensors=False) if checkpoint.manifest]
             if not manifests or any((saved.job, saved.name) != (job, self.spec.name) for saved in manifests):
                 return None
             _wait_until_unused(directory, job, self.say)
-            last_attempt = max([*manifest.claimed_by(directory), *(saved.attempt for saved in manifests)])
+            last_attempt = max([*claimed_by(directory), *(saved.attempt for saved in manifests)])
         except OSError:
             return None  # reported by runs.check_checkpoints
 
@@ -383,7 +381,7 @@ def _was_deleted(output: Path, runs_dir: Path) -> bool:
 
 
 def _open_lock(directory: Path) -> int:
-    return os.open(directory / manifest.CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    return os.open(directory / CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:

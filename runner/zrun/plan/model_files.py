@@ -15,6 +15,7 @@ from typing import Final
 from zrun.core.errors import CheckpointError, StoreError, UsageError
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.safetensors import parse_header
 
 _MODEL_PREFIX: Final = "model/"
@@ -138,7 +139,7 @@ def _count_parameters(tensors: Mapping[str, tuple[str, list[int]]], source: str)
 def from_latest_checkpoint(directory: StoragePath) -> StoredModel | None:
     """Read the newest complete checkpoint in `directory`. Return None if there is none or its store is unreachable."""
     try:
-        checkpoints = manifest.scan(directory)
+        checkpoints = scan(directory)
     except StoreError:
         checkpoints = []
 

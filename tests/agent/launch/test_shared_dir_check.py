@@ -11,7 +11,7 @@ from zrun.agent.launch import shared_dir_check
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
-from zrun.formats.checkpoint.manifest import CONTROL, claims, scan
+from zrun.formats.checkpoint.directory import CONTROL, claims, scan
 from zrun.spec.job import Checkpoint, JobSpec
 from zrun.wire.order import LaunchPlan, Peer
 

@@ -11,7 +11,7 @@ from zrun.cli.main import main
 from zrun.client import registry
 from zrun.client.lookup import find
 from zrun.core.run_dir import RunFolder
-from zrun.formats.checkpoint.manifest import newest_complete
+from zrun.formats.checkpoint.directory import newest_complete
 from zrun.formats.metrics.records import Record
 from zrun.launch.rollback import rollback_options
 

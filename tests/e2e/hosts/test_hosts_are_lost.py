@@ -10,7 +10,7 @@ from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import APART, LONG_S, ClusterJob, alive
 from tests.support.e2e.placements import on, placements, toy
 
-from zrun.formats.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.directory import CONTROL, scan
 
 FAILED, STOPPED = 100, 103
 

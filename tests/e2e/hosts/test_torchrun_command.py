@@ -14,7 +14,7 @@ from tests.e2e.conftest import ZRUN, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD, LONG_S
 
-from zrun.formats.checkpoint.manifest import newest_complete, scan
+from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.verify import verify
 
 pytestmark = [pytest.mark.e2e, pytest.mark.system("root", "ip", "nsenter"), pytest.mark.timeout(1200)]

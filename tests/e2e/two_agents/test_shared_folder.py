@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from tests.e2e.two_agents.conftest import APART, Cluster
 
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.directory import CONTROL
 
 pytestmark = pytest.mark.e2e
 

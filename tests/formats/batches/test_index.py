@@ -10,7 +10,8 @@ from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
 from zrun.formats.batches.lookup import describe_batch, read_facts
-from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name
+from zrun.formats.checkpoint.directory import folder_name
+from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 
 FACTS = DataFacts("samples", "numbers:40", 7, 8, drop_last=True, shuffle=True, samples=40)
 STREAM = DataFacts("stream", "stream", 7, 4, drop_last=False, ended=[[3, 10]])

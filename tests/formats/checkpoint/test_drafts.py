@@ -13,7 +13,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.local import LocalDisk
 from zrun.formats.checkpoint import drafts, pruning
 from zrun.formats.checkpoint.added_files import find_added
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress

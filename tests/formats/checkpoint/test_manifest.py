@@ -9,18 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.manifest import (
-    CONTROL,
-    MANIFEST,
-    Chunk,
-    Manifest,
-    ShardFile,
-    TensorEntry,
-    claims,
-    folder_name,
-    overtaken_by,
-    scan,
-)
+from zrun.formats.checkpoint.directory import CONTROL, claims, folder_name, overtaken_by, scan
+from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry
 
 
 def manifest(step: int, attempt: int = 1) -> Manifest:

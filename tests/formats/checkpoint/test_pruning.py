@@ -13,7 +13,7 @@ from tests.core import written
 
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pins, pruning
-from zrun.formats.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.formats.checkpoint.retention import RetentionPolicy
 
 HOLD = "import sys, pathlib, zrun.core.storage.read_lock\nwith zrun.core.storage.read_lock.lock_shared(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()"

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zrun.formats.checkpoint.manifest import CheckpointInfo, Manifest
+from zrun.formats.checkpoint.directory import CheckpointInfo
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy, apply_policy
 
 

@@ -11,7 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from zrun.formats.checkpoint.manifest import Manifest, read, scan
+from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.manifest import Manifest, read
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.train_state import TrainState

@@ -9,7 +9,7 @@ import pytest
 from tests.support.state.checkpointer import Folder, Job, save, saved
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.manifest import claims, scan
+from zrun.formats.checkpoint.directory import claims, scan
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import save as disk_save
 

@@ -8,8 +8,9 @@ from tests.support import buckets
 
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pins, pruning
+from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.formats.checkpoint.export import new_directory
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, read_outline, scan
+from zrun.formats.checkpoint.manifest import MANIFEST, read_outline
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState

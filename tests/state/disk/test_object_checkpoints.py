@@ -19,7 +19,7 @@ from zrun.core.storage.errors import RefusedError
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath, StoragePath, parse_location
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress

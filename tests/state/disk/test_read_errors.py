@@ -13,7 +13,7 @@ from tests.support.state.checkpointer import Folder, Job, save
 from zrun.core.errors import CheckpointError, LoadError, UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.local import LocalDisk, LocalFile
-from zrun.formats.checkpoint.manifest import newest_complete, scan
+from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk import candidates, restore

@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.directory import folder_name
 from zrun.formats.checkpoint.verify import check_coverage
 from zrun.state.audit.changes import Changes
 from zrun.state.checkpointer import Checkpointer
@@ -133,7 +134,7 @@ def omits(strategy):
 def loads(strategy, saved_as=None):
     """After loading what `exact` saved, the engine's own view of its state equals the checkpoint."""
     training = restored(strategy, saved_as or strategy)
-    path = FOLDER / (saved_as or strategy) / manifest.folder_name(SAVED)
+    path = FOLDER / (saved_as or strategy) / folder_name(SAVED)
     with CheckpointReader(path, manifest.read(path), 0, 1) as source:
         view = engine_view(training)
         assert any(name.endswith("exp_avg") for name in view)

@@ -16,7 +16,7 @@ from zrun.core import env
 from zrun.core.host import file_system
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.checkpoint import pins, pruning
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.script_saves import ledger
 from zrun.restart.script_saves import hooks, room
 from zrun.spec.job import Keep

@@ -7,7 +7,7 @@ import pytest
 from tests.worker.stage import Ranks, Stage
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 
 MakeStage = Callable[..., Stage]
 

@@ -7,7 +7,7 @@ import torch
 from tests.state.session.epoch_loops import attempt
 
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.restart.saves.save_interval import SaveClock
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress, RestoreResult

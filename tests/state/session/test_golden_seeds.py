@@ -14,7 +14,7 @@ import torch.distributed as dist
 from tests.state.session.epoch_loops import attempt
 from torch.utils.data import DataLoader, IterableDataset
 
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.state.components.rng import seed_step
 from zrun.state.data.seeding import GlobalSeeds, sample_seed
 from zrun.state.loaders.batch_seeding import get_seeder

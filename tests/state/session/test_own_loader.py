@@ -34,7 +34,7 @@ from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.state.data.seeding import seed_sample
 from zrun.state.marks import track
 from zrun.watch.steps.stops import StopHandler

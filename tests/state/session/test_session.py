@@ -19,7 +19,7 @@ from tests.worker.stage import Ranks, Stage, until
 
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 
 MakeStage = Callable[..., Stage]
 

@@ -8,7 +8,7 @@ from tests.support.state.session import losses, toy
 from tests.worker.stage import Stage
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from zrun.core.errors import UsageError
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.watch.rank.context import RankContext
 from zrun.worker import Loader, Session
 

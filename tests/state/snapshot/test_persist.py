@@ -15,6 +15,7 @@ from zrun.core.ipc.snapshots import parse_label, read_sealed
 from zrun.core.storage.local import NewLocalFile
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import fencing
 from zrun.state.snapshot import survey
@@ -87,7 +88,7 @@ def test_the_safetensors_library_reads_it_and_replicas_are_stored_once(persist, 
 def test_a_mounted_bucket_gets_the_checkpoint_too(persist, tmp_path, monkeypatch, kind):
     buckets.mount(monkeypatch, tmp_path / "checkpoints", kind)
     assert persist()["step"] == 5
-    (checkpoint,) = manifest.scan(tmp_path / "checkpoints")
+    (checkpoint,) = scan(tmp_path / "checkpoints")
     assert (left(tmp_path), verify(checkpoint.path).problems) == (["step-000005.attempt-1.0"], [])
 
 
@@ -96,7 +97,7 @@ def test_an_object_store_gets_the_checkpoint_too():
     directory = parse_location("s3://runs/written")
     fencing.claim(directory, "j", 1, 0)
     assert persist_newest(directory, "j", "toy", 0)["step"] == 5
-    (checkpoint,) = manifest.scan(directory)
+    (checkpoint,) = scan(directory)
     assert (checkpoint.state, verify(checkpoint.path).problems) == ("complete", [])
 
 

@@ -20,7 +20,7 @@ from zrun.core import env
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.directory import CONTROL
 from zrun.formats.checkpoint.probe import SIGN, parse_result
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan

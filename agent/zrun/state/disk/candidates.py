@@ -12,10 +12,8 @@ from typing import NamedTuple
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
-from zrun.formats.checkpoint.manifest import (
-    MANIFEST,
-    scan,
-)
+from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.state.disk import read_errors
 from zrun.state.disk.fencing import list_archives
 

@@ -20,7 +20,8 @@ from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage import moves, reads
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, Manifest, folder_name, parse_prefix, scan
+from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_prefix, scan
+from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 from zrun.formats.checkpoint.pruning import set_aside
 from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.restart.drill.kill_points import reached

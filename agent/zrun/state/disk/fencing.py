@@ -16,7 +16,7 @@ from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, within
-from zrun.formats.checkpoint.manifest import CONTROL, claim_file, claimed_by, scan
+from zrun.formats.checkpoint.directory import CONTROL, claim_file, claimed_by, scan
 from zrun.state.disk.write_errors import describe_free_space, is_full
 
 

@@ -17,7 +17,8 @@ from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.added_files import find_added
-from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, folder_name, has_manifest, parse_prefix
+from zrun.formats.checkpoint.directory import folder_name, has_manifest, parse_prefix
+from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 from zrun.restart.drill.kill_points import reached
 
 

@@ -25,13 +25,8 @@ from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint import manifest as manifests
-from zrun.formats.checkpoint.manifest import (
-    Manifest,
-    claims,
-    mark_damaged,
-    newest_resume_step,
-    scan,
-)
+from zrun.formats.checkpoint.directory import claims, mark_damaged, newest_resume_step, scan
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.state.components import imported
 from zrun.state.components.compatibility import Difference, find_differences
 from zrun.state.components.progress import Progress, RestoreResult

@@ -21,8 +21,9 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
+from zrun.formats.checkpoint.directory import parse_prefix
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
-from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile, parse_prefix
+from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.restart.drill.kill_points import reached
 from zrun.restart.models.byte_view import dense
 from zrun.state.components.comparison import collect_catalog, stored_as

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.state.components.optimizer import get_class_name
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import make_disk_full_error

@@ -19,7 +19,7 @@ from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint import frozen_store, pruning
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, Successor
-from zrun.formats.checkpoint.manifest import CheckpointInfo, scan
+from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy, find_successor
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.script_saves.extra_saves import extra_saves_of

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypedDict
 
 from zrun.core.storage.path import StoragePath
+from zrun.formats.checkpoint.directory import claims, newest_complete, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import is_written_snapshot
-from zrun.formats.checkpoint.manifest import claims, newest_complete, overtaken_by, scan
 from zrun.state.snapshot.index import SnapshotKey
 
 _MAX_ASSEMBLED: Final = 6

@@ -34,8 +34,8 @@ from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import drafts, frozen_store
+from zrun.formats.checkpoint.directory import CheckpointInfo, claims, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import Draft
-from zrun.formats.checkpoint.manifest import CheckpointInfo, claims, overtaken_by, scan
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error, is_full
 from zrun.state.snapshot.division import Division

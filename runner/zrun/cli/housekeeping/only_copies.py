@@ -15,7 +15,8 @@ from zrun.client.stored import read_state
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, newest_complete, scan
+from zrun.formats.checkpoint.directory import CONTROL, newest_complete, scan
+from zrun.formats.checkpoint.manifest import MANIFEST
 
 _PRESERVED: Final = "preserved"
 

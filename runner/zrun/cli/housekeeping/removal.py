@@ -23,7 +23,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
-from zrun.formats.checkpoint.manifest import CONTROL, MANIFEST, folder_name, parse_step
+from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_step
+from zrun.formats.checkpoint.manifest import MANIFEST
 
 _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 """The folders in the control folder that stay with a checkpoint that is pinned, or has added files."""

@@ -37,7 +37,7 @@ from zrun.core.strings.text import encodable
 from zrun.decisions.views.job_list import MAX_FILTER_LENGTH, matches
 from zrun.decisions.views.schema import JobDescription
 from zrun.formats.batches.lookup import look_up
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.logs import files
 from zrun.formats.logs.merge import Filter
 

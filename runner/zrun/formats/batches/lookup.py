@@ -21,7 +21,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath
 from zrun.formats.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
 from zrun.formats.batches.records import RankRecord, list_segments, segment_path
-from zrun.formats.checkpoint import manifest
+from zrun.formats.checkpoint.directory import scan
 
 
 def look_up(
@@ -187,7 +187,7 @@ def _read_json(path: Path) -> Any:
 def _read_from_checkpoint(checkpoints: StoragePath) -> Any:
     """Return the stored DataFacts of the newest checkpoint with a readable manifest, or None."""
     try:
-        listing = manifest.scan(checkpoints, tensors=False)
+        listing = scan(checkpoints, tensors=False)
     except OSError:
         return None
     for checkpoint in listing:

@@ -32,18 +32,8 @@ from zrun.core.storage import moves
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint.manifest import (
-    MANIFEST,
-    OMITTING_FORMAT,
-    Manifest,
-    Omitted,
-    ShardFile,
-    claims,
-    folder_name,
-    newest_complete,
-    overtaken_by,
-    read_outline,
-)
+from zrun.formats.checkpoint.directory import claims, folder_name, newest_complete, overtaken_by
+from zrun.formats.checkpoint.manifest import MANIFEST, OMITTING_FORMAT, Manifest, Omitted, ShardFile, read_outline
 
 FORMAT: Final = 1
 _TEMPORARY: Final = ".tmp"

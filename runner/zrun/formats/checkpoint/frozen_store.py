@@ -10,8 +10,8 @@ from typing import Final
 
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, find_reason_to_keep
+from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.formats.checkpoint.drafts import find_finished
-from zrun.formats.checkpoint.manifest import CONTROL, scan
 
 FOLDER: Final = "frozen"
 """The store's name in CONTROL, which is the folder `.zrun` in the checkpoint directory."""

@@ -11,7 +11,7 @@ from typing import Final
 from zrun.core.host.atomic_files import json_bytes
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.manifest import CONTROL, CheckpointInfo, folder_name
+from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, folder_name
 
 _PIN: Final = re.compile(r"step-(\d{6,})\.json")
 

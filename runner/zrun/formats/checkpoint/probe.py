@@ -22,7 +22,7 @@ from zrun.core.errors import StoreError
 from zrun.core.lenient_json import parse_objects
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
-from zrun.formats.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.directory import CONTROL, scan
 
 SIGN: Final = "nonce-"
 """The prefix of a marker's name."""

@@ -35,9 +35,8 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
-from zrun.formats.checkpoint.manifest import (
+from zrun.formats.checkpoint.directory import (
     CONTROL,
-    MANIFEST,
     CheckpointInfo,
     claims,
     has_manifest,
@@ -45,6 +44,7 @@ from zrun.formats.checkpoint.manifest import (
     parse_prefix,
     scan,
 )
+from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
 
 UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?\.tmp")

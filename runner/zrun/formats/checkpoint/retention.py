@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
-from zrun.formats.checkpoint.manifest import CheckpointInfo
+from zrun.formats.checkpoint.directory import CheckpointInfo
 
 BEFORE_BAD_LOSS: Final = 2
 """How many checkpoints stay from before a non-finite loss.

@@ -17,7 +17,7 @@ from zrun.cli.main import main
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.manifest import CONTROL, scan
+from zrun.formats.checkpoint.directory import CONTROL, scan
 
 Captured = pytest.CaptureFixture[str]
 

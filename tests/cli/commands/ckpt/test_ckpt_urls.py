@@ -15,7 +15,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.directory import CONTROL
 from zrun.launch import runs
 from zrun.spec.job import Checkpoint
 

@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from zrun.formats.checkpoint.manifest import CONTROL
+from zrun.formats.checkpoint.directory import CONTROL
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import Files

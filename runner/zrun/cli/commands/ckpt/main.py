@@ -18,8 +18,8 @@ from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.decisions.views.decoding import decode_status
-from zrun.formats.checkpoint import drafts, manifest, pins, pruning
-from zrun.formats.checkpoint.manifest import CheckpointInfo
+from zrun.formats.checkpoint import drafts, pins, pruning
+from zrun.formats.checkpoint.directory import CheckpointInfo, mark_damaged, scan, unmark_damaged
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -94,7 +94,7 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
     from zrun.formats.checkpoint import verify as checking
 
     directory = resolve_directory(where)
-    checkpoints = manifest.scan(directory)
+    checkpoints = scan(directory)
     chosen = checkpoints if step is None else [find_step(directory, checkpoints, step)]
     if not chosen:
         raise NotFoundError(f"no checkpoint in {directory}")
@@ -201,15 +201,15 @@ def _record_verification(checkpoint: CheckpointInfo, problems: list[str]) -> Non
         return
     try:
         if problems and checkpoint.state == "complete":
-            manifest.mark_damaged(checkpoint.path, checkpoint.manifest, problems[0])
+            mark_damaged(checkpoint.path, checkpoint.manifest, problems[0])
         elif not problems:
-            manifest.unmark_damaged(checkpoint.path, checkpoint.step)
+            unmark_damaged(checkpoint.path, checkpoint.step)
     except OSError as error:
         console.say(f"zrun: {checkpoint.path.name} could not be marked: {error.strerror or error}")
 
 
 def _rows(directory: StoragePath) -> list[dict[str, Any]]:
-    checkpoints = manifest.scan(directory)
+    checkpoints = scan(directory)
     pinned = pins.pinned(directory, checkpoints)
     store = get_storage(directory)
     return [

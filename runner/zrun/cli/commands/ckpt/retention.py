@@ -19,8 +19,9 @@ from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint import drafts, manifest, pins, pruning
+from zrun.formats.checkpoint import drafts, pins, pruning
 from zrun.formats.checkpoint.added_files import find_added
+from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.pruning import Leftover
 from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 
@@ -32,7 +33,7 @@ from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 def pin(step: int, where: str | None, as_json: bool) -> int:
     """Protect the checkpoint of STEP from deletion by the job and by `prune`."""
     directory = resolve_directory(where)
-    checkpoint = find_step(directory, manifest.scan(directory, tensors=False), step)
+    checkpoint = find_step(directory, scan(directory, tensors=False), step)
     if checkpoint.state != "complete":
         raise UsageError(
             f"the checkpoint of step {step} is {checkpoint.state}: {checkpoint.reason}",
@@ -95,7 +96,7 @@ def prune(
     age_s = parse_duration(older_than)
     directory = resolve_directory(where)
     decisions = pruning.plan_pruning(
-        directory, manifest.scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
+        directory, scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
 
     # A *draft* is a save that is not committed yet. If it has all its parts, it is the job's newest state and must

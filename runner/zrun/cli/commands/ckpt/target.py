@@ -17,7 +17,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, is_url, parse_location
 from zrun.formats.checkpoint import manifest
-from zrun.formats.checkpoint.manifest import CheckpointInfo
+from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 
 where_argument = click.argument("where", metavar="[JOB|DIR]", required=False, shell_complete=complete_job)
 
@@ -70,7 +70,7 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
 
 def select_checkpoint(directory: StoragePath, where: str | None, step: int | None) -> CheckpointInfo:
     """Select the checkpoint of `step`, or the one that `where` points to, or the newest complete one."""
-    checkpoints = manifest.scan(directory)
+    checkpoints = scan(directory)
     if step is None and where is not None:
         named = [
             checkpoint for checkpoint in checkpoints if checkpoint.path.name == where.rstrip("/").rpartition("/")[2]

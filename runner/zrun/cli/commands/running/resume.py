@@ -34,7 +34,7 @@ from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
-from zrun.formats.checkpoint.manifest import scan
+from zrun.formats.checkpoint.directory import scan
 from zrun.launch import command_record, launch_environment, runs, slurm_runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
