@@ -93,7 +93,11 @@ class BatchNamer:
         self._rank.show_batch(batch.id if batch is not None else None)
 
     def _pass_on_received(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
-        """After a read, work out which batches the script has received, and have those shown and recorded."""
+        """After a read, work out which batches the script has received, and have those shown and recorded.
+
+        Usually that is the batch just read. But behind a prefetcher that is `ahead` by 1, the read of batch 3 hands
+        batch 2 to the script. Each pass over a loader has a ReadAhead, which keeps track of that.
+        """
         received_batches = self._received
         # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks. Their batches are
         # only collected, in the list `diverted`.
@@ -102,8 +106,7 @@ class BatchNamer:
                 received_batches.diverted.append(self._reading)
             return
 
-        # Each pass gets a ReadAhead, which finds out whether a prefetcher stands between the loader and the script.
-        # It is kept in `parts`, where each listener stores its own state for the pass under that state's class.
+        # `record.parts` holds what the listeners keep for this pass, by class.
         if ReadAhead not in record.parts:
             if self._reading is None and record.indices is None:  # nothing is known of any batch of this pass
                 self._rank.show_batch(None)
@@ -112,11 +115,11 @@ class BatchNamer:
 
         read_ahead = record.parts[ReadAhead]
         training = not (record.is_evaluation or self._rank.rereading)  # a resume rereads batches to skip them
-        # `ahead` is None until it is known. If it is 1, the read of batch 3 hands batch 2 to the script.
+
         if read_ahead.ahead is None:
-            learn_from_caller(read_ahead)  # recognizes a plain `for` loop and the frameworks' loaders on the stack
-        # For other callers, ReadAhead infers it from which reads have a computation between them. `computed()` shows
-        # that by counting autograd's nodes and the updates. Outside training there are none, so assume no prefetcher.
+            learn_from_caller(read_ahead)  # sets `ahead` if the stack shows a plain `for` loop or a framework's loader
+        # Failing that, ReadAhead infers `ahead` from the autograd work between the reads, which `computed()` counts.
+        # Outside training there is no such work, so assume that there is no prefetcher.
         if not training and read_ahead.ahead is None:
             read_ahead.ahead = 0
 
