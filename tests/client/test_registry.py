@@ -11,7 +11,7 @@ import pytest
 from zrun.client import lookup, registry
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError
 from zrun.core.run_dir import RunFolder
-from zrun.launch.supervisor.supervision import hold_lock
+from zrun.launch.supervisor.files import hold_lock
 
 MakeRun = Callable[..., RunFolder]
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from tests.support.coordinator.world import block, world
 
-from zrun.coordinator import recovery, timers
+from zrun.coordinator import quiet_nodes, recovery
 from zrun.coordinator.api.agents import handle_frame, join, leave
 from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.record import parse_timestamp
 from zrun.coordinator.nodes.orders import OUTBOX_FRAMES, Link, OrderBook
 from zrun.coordinator.nodes.reports import ALIVE_S, VERIFY_EVERY_S
-from zrun.coordinator.timers import IDLE_TIMEOUT_S
+from zrun.coordinator.quiet_nodes import IDLE_TIMEOUT_S
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import (
@@ -532,7 +532,7 @@ def test_a_bad_report_for_one_job_is_logged_once_and_closes_no_connection(
 
 
 def test_long_gone_nodes_are_forgotten_unless_a_job_refers_to_them(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timers, "GONE_S", 5.0)
+    monkeypatch.setattr(quiet_nodes, "GONE_S", 5.0)
     one = world()
     pod = join(one.cluster, Hello(1, "pod-x7f2k", "b1", "test"))
     handle_frame(one.cluster, pod, encode(NodeReport("pod-x7f2k", "b1", 1, 0, {}, Vitals(), 0.0)))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.agent.launch import torchrun
+from zrun.agent.launch import line_buffering, rank_environment, torchrun
 from zrun.cli.commands.running import torchrun_form
 from zrun.core.command import injection
 from zrun.core.hooks import table
@@ -51,15 +51,15 @@ def test_the_exempt_features_exist():
 
 
 def test_every_variable_that_a_rank_gets_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(torchrun, "networks", lambda: {"eth0": "10.0.0.1/24"})
-    monkeypatch.setattr(torchrun, "find_stdbuf", lambda: "libstdbuf.so")
+    monkeypatch.setattr(rank_environment, "networks", lambda: {"eth0": "10.0.0.1/24"})
+    monkeypatch.setattr(line_buffering, "find_stdbuf", lambda: "libstdbuf.so")
     spec = JobSpec("toy", ["train.py"], logs=Logs(line_buffered=True), placement=Placement(interface="eth0"))
     peers = [Peer("a", "10.0.0.1"), Peer("b", "10.0.0.2")]
     plan = LaunchPlan(
         attempt=1, node_rank=0, nnodes=2, nproc=1, master_addr="10.0.0.1", master_port=0, peers=peers, devices=[0]
     )
     paths = torchrun.AttemptPaths(RunFolder(tmp_path), "toy-abcdef", "a", 1, "0123456789ab")
-    variables, _ = torchrun.environment(spec, plan, paths, {}, {}, shim=1)
+    variables, _ = rank_environment.environment(spec, plan, paths, {}, {}, shim=1)
     assert {"NCCL_SOCKET_IFNAME", "LD_PRELOAD", "CUDA_VISIBLE_DEVICES"} <= variables.keys()
     assert [name for name in variables if name not in NAMED and not name.startswith("ZRUN_")] == []
 

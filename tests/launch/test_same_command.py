@@ -15,8 +15,8 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs, same_command
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.launch.supervisor.supervision import hold_lock
 from zrun.spec.job import JobSpec, spec_to_dict
 
 SPEC = JobSpec("train", ["train.py", "--lr=1"])

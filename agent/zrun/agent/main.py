@@ -39,7 +39,8 @@ from zrun.agent.host.networks import choose_address, networks
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.launch.node_check import run_check
 from zrun.agent.launch.probe import probe_node
-from zrun.agent.net.client import CoordinatorClient, Credential
+from zrun.agent.net.client import CoordinatorClient
+from zrun.agent.net.credential import Credential
 from zrun.agent.net.reachability import Reachability
 from zrun.agent.net.referral import Referral
 from zrun.agent.node_command import NodeCommand

@@ -17,10 +17,11 @@ from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import STILL_S, moved_at
 from zrun.core.ipc.first_steps import merge_measurements
-from zrun.core.ipc.group_position import GroupPosition, find_modules
+from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
 from zrun.core.ipc.time_account import pack_accounts
+from zrun.decisions.hang.collective_names import find_modules
 from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
 
 PAUSE_S: Final = 1.0

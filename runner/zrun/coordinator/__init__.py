@@ -13,7 +13,8 @@ journal. The decisions themselves are made in zrun.decisions. Start with cluster
     main.py             the process, whose background tasks loop.py starts
     recovery.py         rebuilds the cluster from the journal
     commands.py         checks and journals submissions, and commands such as stop
-    timers.py           the periodic checks, which include watchdog.py, slowness.py and stop_deadline.py
+    timers.py           the periodic checks, which include watchdog.py, slowness.py, stop_deadline.py,
+                        quiet_nodes.py and chart_samples.py
     notifier.py         sends a job's notifications, with webhook.py and launch_messages.py
     embedded.py         the start and end of a coordinator that serves only one job
     follower.py         waits to take over from another coordinator that has the same journal

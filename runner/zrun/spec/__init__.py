@@ -9,7 +9,8 @@ with its line. One table of fields then drives the reading, the writing, the JSO
     syntax/            YAML, shell words and variables
     spelling.py        rewrites shorthands and other spellings of the fields' names
     overrides.py       applies `--set` and `-e`
-    resolve.py         expands variables, and has launchers/ turn a launcher's options in `run` into fields
+    resolve.py         expands variables
+    run_translation.py has launchers/ turn a launcher's options in `run` into fields
     host_check.py      checks that the script and the interpreter exist on this machine
     secret_values.py   keeps the values of secrets out of the result
     effects.py         finds the fields that act only on some kinds of script

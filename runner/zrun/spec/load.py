@@ -1,6 +1,7 @@
 """Loads a job file into a JobSpec, reporting all errors in the file and the options together.
 
-The tree is normalized (spelling.py), overridden, resolved (resolve.py) and then parsed by the field table.
+The tree is normalized (spelling.py), overridden, resolved (resolve.py, run_translation.py) and then parsed by the
+field table.
 """
 
 import codecs
@@ -22,7 +23,8 @@ from zrun.spec.host_check import check_machine, find
 from zrun.spec.job import JobSpec, apply_observe
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.overrides import apply_overrides, variables
-from zrun.spec.resolve import apply_translation, expand_variables, list_secrets, translate_run
+from zrun.spec.resolve import expand_variables, list_secrets
+from zrun.spec.run_translation import apply_translation, translate_run
 from zrun.spec.secret_values import describe_exposed, hide_secrets
 from zrun.spec.spelling import normalize
 from zrun.spec.syntax.nodes import MappingNode, Scalar, SequenceNode

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from zrun.agent.host.vitals import read
-from zrun.agent.launch import preflight, torchrun
+from zrun.agent.launch import preflight, rank_environment, torchrun
 from zrun.agent.launch.setup import SetupMarkers
 from zrun.agent.monitor import stacks
 from zrun.core import env
@@ -39,7 +39,7 @@ def where(tmp_path: Path) -> torchrun.AttemptPaths:
 def test_user_values_pass_byte_for_byte_and_launcher_names_do_not(tmp_path: Path) -> None:
     given = {"A": "0,1", "B": "a=b c", "C": "x\ny", "RANK": "7", "MASTER_PORT": "1", "SLURM_NTASKS": "8"}
     spec = JobSpec(name="toy", run=["train.py"], env={"D": "ü", "TORCHELASTIC_RUN_ID": "old"}, seed=3, rng="stream")
-    got, dropped = torchrun.environment(spec, PLAN, where(tmp_path), given, {"KEY": "s3cret"})
+    got, dropped = rank_environment.environment(spec, PLAN, where(tmp_path), given, {"KEY": "s3cret"})
     assert {name: got[name] for name in "ABCD"} == {"A": "0,1", "B": "a=b c", "C": "x\ny", "D": "ü"}
     assert dropped == ["MASTER_PORT", "RANK", "SLURM_NTASKS", "TORCHELASTIC_RUN_ID"]
     assert not set(dropped) & set(got)
@@ -112,7 +112,9 @@ def test_this_machine_has_vitals() -> None:
 def test_nccl_error_handling_is_on_unless_the_user_chooses_another_mode(tmp_path):
     name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
     for job_env, shell_env, expected in [({}, {}, "3"), ({}, {name: "0"}, "0"), ({name: "1"}, {name: "0"}, "1")]:
-        got, _ = torchrun.environment(JobSpec("toy", ["train.py"], env=job_env), PLAN, where(tmp_path), shell_env, {})
+        got, _ = rank_environment.environment(
+            JobSpec("toy", ["train.py"], env=job_env), PLAN, where(tmp_path), shell_env, {}
+        )
         assert got[name] == expected
 
 
@@ -179,10 +181,12 @@ def test_failing_to_create_a_directory_on_a_full_disk_is_a_disk_full_launch_erro
 
 def test_the_submitters_nccl_variables_win_and_no_deprecated_one_is_set(tmp_path: Path) -> None:
     spec = JobSpec(name="toy", run=["train.py"], env={"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "60"})
-    got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}, {})
+    got, _ = rank_environment.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}, {})
     assert (got["TORCH_NCCL_DUMP_ON_TIMEOUT"], got["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"]) == ("0", "60")
     assert got["TORCH_FR_DUMP_TEMP_FILE"] == str(where(tmp_path).attempt_dir / "flight" / "rank_")
-    got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {}, {})
+    got, _ = rank_environment.environment(spec, PLAN, where(tmp_path), {}, {})
     assert not got.keys() & {"TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"}
-    got, _ = torchrun.environment(spec, PLAN, where(tmp_path), {"TORCH_NCCL_DEBUG_INFO_TEMP_FILE": "/dumps/"}, {})
+    got, _ = rank_environment.environment(
+        spec, PLAN, where(tmp_path), {"TORCH_NCCL_DEBUG_INFO_TEMP_FILE": "/dumps/"}, {}
+    )
     assert "TORCH_FR_DUMP_TEMP_FILE" not in got, "torch would prefer it"

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from zrun.agent.net.client import encode_frame
+from zrun.agent.net.report_frames import encode_frame
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.frames import LARGEST_UP, decode_up
 from zrun.wire.report import Doing, JobReport, NodeReport, Vitals

@@ -21,7 +21,8 @@ from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
-from zrun.launch.supervisor import start, supervision
+from zrun.launch.supervisor import start
+from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import Checkpoint, JobSpec
 
@@ -39,7 +40,7 @@ def job_file(tmp_path: Path) -> Path:
 
 @contextmanager
 def lock(folder: RunFolder) -> Iterator[None]:
-    handle = supervision.hold_lock(folder)
+    handle = hold_lock(folder)
     try:
         yield
     finally:

@@ -4,7 +4,7 @@ import pytest
 from tests.support.coordinator.world import World
 
 from zrun.coordinator.api.agents import handle_frame, leave
-from zrun.coordinator.timers import DELETED_AFTER_S
+from zrun.coordinator.cluster.workloads import DELETED_AFTER_S
 from zrun.core.states import JobState
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.spec.job import Placement

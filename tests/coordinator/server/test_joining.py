@@ -12,7 +12,7 @@ from websockets.asyncio import client as async_client
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from zrun.agent.net.client import Credential
+from zrun.agent.net.credential import Credential
 from zrun.coordinator.server.http import Certificate
 from zrun.core.errors import UsageError
 from zrun.decisions.events import JoinAllowed, NodeJoined

@@ -9,10 +9,11 @@ from tests.support.cli.views import render
 from tests.support.decisions.heartbeats import row
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.ipc.group_position import GroupPosition, find_modules, positions_in
+from zrun.core.ipc.group_position import GroupPosition, positions_in
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import RankPath, RollCalled
+from zrun.decisions.hang.collective_names import find_modules
 from zrun.decisions.hang.paths import find_paths
 from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.decisions.root_cause.disagreement import list_paths

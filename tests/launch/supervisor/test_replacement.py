@@ -13,7 +13,8 @@ from zrun.core.host.atomic_files import write_json
 from zrun.core.host.procfs import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.launch.supervisor import replacement
-from zrun.launch.supervisor.supervision import NEVER_CAME_UP, hold_lock
+from zrun.launch.supervisor.files import hold_lock
+from zrun.launch.supervisor.supervision import NEVER_CAME_UP
 
 ROUNDS = 20
 

@@ -19,6 +19,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN
 from zrun.launch.supervisor import start as supervisor_start
 from zrun.launch.supervisor import supervision
+from zrun.launch.supervisor.files import hold_lock
 
 FAKE = Path(__file__).with_name("fake_program.py")
 PROGRAM = """
@@ -218,11 +219,11 @@ def test_the_supervisor_ignores_sigint_and_sighup(supervised: Supervised) -> Non
 
 
 def test_a_run_has_only_one_supervisor(supervised: Supervised, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervision, "LOCK_S", 0.1)
-    handle = supervision.hold_lock(supervised.folder)
+    monkeypatch.setattr("zrun.launch.supervisor.files.LOCK_S", 0.1)
+    handle = hold_lock(supervised.folder)
     assert lookup.is_supervised(supervised.folder)
     with pytest.raises(BlockingIOError):
-        supervision.hold_lock(supervised.folder)
+        hold_lock(supervised.folder)
     assert supervised.folder.supervisor_lock.read_text() == f"{os.getpid()}\n"
     os.close(handle)
     assert not lookup.is_supervised(supervised.folder)

@@ -11,7 +11,7 @@ from tests.support.restart.attempts import attempt
 from tests.worker.hooked import install
 
 from zrun.agent.host.health import full_disks
-from zrun.agent.launch import torchrun
+from zrun.agent.launch import rank_settings
 from zrun.core import env
 from zrun.core.host import file_system
 from zrun.core.run_dir import OWN_SAVE_REQUEST
@@ -154,7 +154,7 @@ def test_an_interval_that_the_job_names_applies_even_if_it_is_the_default(tmp_pa
     (tmp_path / "t.py").touch()
     (file := tmp_path / "job.yaml").write_text(f"name: a\nrun: t.py\ncheckpoint: {{{text}}}")
     file.write_text(to_yaml(load_job(file, caller_env={})))
-    settings = frugal(torchrun.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, [])))
+    settings = frugal(rank_settings.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, [])))
     assert (settings.save_every_steps, settings.save_every_auto) == (steps, is_auto)
 
 

@@ -10,9 +10,6 @@ A control block is the part of a rank's heartbeat block that carries the agent's
     step 105                     writes 105, and agrees once all ranks have acknowledged it in time;
                                  if a rank is already past it, answers with a later step instead
     step 105, confirmed          writes the confirmation, on which the ranks act
-
-`record.ask` is what the control blocks hold, `record.common_taken` the number of the proposal behind it, and
-`record.common` the node's latest answer, which goes out with its reports.
 """
 
 import signal
@@ -24,6 +21,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.decisions.stop_step import MAX_MARGIN, RankPosition, StopProposal, advance_proposal
+from zrun.wire.order import CommonStep
 from zrun.wire.report import CommonAnswer
 
 TRIP_S: Final = 0.3
@@ -38,7 +36,10 @@ def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str
 
 
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
-    """Write any new proposal to the control blocks and reply to it if no reply was sent yet."""
+    """Write any new proposal to the control blocks and reply to it if no reply was sent yet.
+
+    The ranks that have exited or have already stopped take no part.
+    """
     record = state.record
     proposal = state.order.common if state.order is not None else None
     workers = [
@@ -49,6 +50,7 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
     if proposal is None or not workers:
         return
 
+    # `record.common` is the node's latest answer, which goes out with its reports. `sequence` numbers the proposals.
     answered = record.common is not None and record.common.sequence >= proposal.sequence
     # The coordinator opens without a step, to learn the earliest one of each node.
     if not proposal.step:
@@ -56,18 +58,26 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
             record.common = CommonAnswer(proposal.sequence, _soonest(workers, proposal.raised), agreed=False)
         return
 
-    # The control blocks change twice for a proposal: when it is new, and when the coordinator confirms it.
+    _pass_to_ranks(state, proposal, kind, within_s, why)
+    if not answered and record.ask is not None:
+        _answer(state, record.ask, workers, proposal.sequence, proposal.raised)
+
+
+def _pass_to_ranks(state: NodeState, proposal: CommonStep, kind: StopKind, within_s: float, why: str) -> None:
+    """Write the proposal to the control blocks when it is new, and again when the coordinator confirms it.
+
+    `record.ask` is what the blocks hold, and `record.common_taken` is the number of the proposal that it came from.
+    """
+    record = state.record
     written = record.ask
     if record.common_taken != proposal.sequence or written is None or written.kind != kind:
         record.common_taken = proposal.sequence
         record.ask = StopProposal(kind, record.next_sequence(), proposal.step)
     elif proposal.confirmed and not written.confirmed:
         record.ask = replace(written, confirmed=True)
+
     if record.ask is not None and record.ask != written:
         write_request(state, record.ask, within_s, why)
-
-    if not answered and record.ask is not None:
-        _answer(state, record.ask, workers, proposal.sequence, proposal.raised)
 
 
 def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:

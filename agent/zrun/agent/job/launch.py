@@ -30,7 +30,7 @@ from zrun.agent.host.gpus import (
 )
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
-from zrun.agent.launch import connectivity_check, preflight, shared_dir_check, torchrun
+from zrun.agent.launch import connectivity_check, preflight, rank_environment, shared_dir_check, torchrun
 from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
 from zrun.agent.shim.client import ShimClient
@@ -336,7 +336,9 @@ class Launcher:
         """Return the variables of an attempt's processes on this node."""
         job = self._job
         shim_pid = job.shim.pid if job.shim is not None else None
-        env, dropped = torchrun.environment(job.spec, plan, paths, self._submitted_env, job.config.secrets, shim_pid)
+        env, dropped = rank_environment.environment(
+            job.spec, plan, paths, self._submitted_env, job.config.secrets, shim_pid
+        )
         if dropped:
             job.log.info("ignored launcher variables", names=dropped)
         if job.spec.secrets:

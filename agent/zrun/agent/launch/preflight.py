@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from zrun.agent.launch.torchrun import check_stdbuf
+from zrun.agent.launch.line_buffering import check_stdbuf
 from zrun.core.errors import LaunchError
 from zrun.core.host.file_system import free_bytes
 from zrun.core.strings.formatting import format_size

@@ -4,7 +4,7 @@ It retries indefinitely, because training does not need the coordinator.
 
 `Up` is any message to the coordinator, and `Down` any from it. An *embedded* coordinator serves one job, and publishes
 its address in the run directory. A standing one has a fixed address, or there are several, separated by commas, of
-which only the *leader* serves agents. `Credential`, at the end, supplies the token for each connection.
+which only the *leader* serves agents.
 """
 
 import asyncio
@@ -13,23 +13,20 @@ import inspect
 import random
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
-from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 from structlog.typing import FilteringBoundLogger
 from tenacity import AsyncRetrying, RetryCallState, retry_if_result, wait_exponential
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 from websockets.frames import CloseCode
 
+from zrun.agent.net.report_frames import encode_frame
 from zrun.core.auth.leader import LEADER_HEADER, LeaderLocator
 from zrun.core.auth.tls import client_context
 from zrun.core.errors import ProtocolError, UsageError
-from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
-from zrun.core.strings.text import encodable, limit_integers, shorten_strings
-from zrun.wire.frames import LARGEST_UP, decode_down, encode
+from zrun.wire.frames import decode_down
 from zrun.wire.order import Down, Goodbye, Order, PeerLists
 from zrun.wire.report import Up
 
@@ -50,8 +47,6 @@ NOT_ACCEPTED: Final = frozenset({401, 403, 429})
 """Statuses for a rejected token: unknown, wrong scope, and too many failed attempts."""
 CONNECTION_ERRORS: Final = (OSError, WebSocketException, ValueError, ProtocolError, UsageError)
 """Expected connection errors. Anything else is logged as an internal error."""
-TRUNCATION_LENGTHS: Final = (16_000, 4_000, 1_000, 250)
-"""Successive limits to which strings are truncated until an oversized report fits in a frame."""
 
 
 class _Outcome(Enum):
@@ -121,8 +116,12 @@ class CoordinatorClient:
         """Whether the coordinator has a fixed address, so that a rejection is final."""
 
         self._refusals = 0
-        self._outage_logged = self._was_accepted = False
+        """How often a coordinator has rejected this agent."""
+        self._outage_logged = False
+        self._was_accepted = False
+        """Whether any connection has ever worked."""
         self.connected = False
+        """Whether the coordinator has sent a message on the current connection."""
         self.url = self.token = ""
         """The address and the token of the latest connection."""
 
@@ -294,28 +293,6 @@ def _refusal(error: Exception) -> str:
     return ""
 
 
-def encode_frame(message: Up) -> bytes:
-    """Encode a message, sanitizing and truncating as needed: an unsendable frame would be retried forever."""
-    try:
-        frame = encode(message)
-    except (UnicodeEncodeError, OverflowError):
-        frame = encode(_rebuild(message, _plain(message)))
-    for longest in TRUNCATION_LENGTHS:
-        if len(frame) <= LARGEST_UP:
-            break
-        frame = encode(_rebuild(message, shorten_strings(_plain(message), longest)))
-    return frame
-
-
-def _plain(message: Up) -> Any:
-    """Convert a message to built-in types, without the text and integers that cannot be encoded."""
-    return limit_integers(encodable(msgspec.to_builtins(message, builtin_types=(bytes, bytearray, memoryview))))
-
-
-def _rebuild(message: Up, plain: Any) -> Up:
-    return msgspec.convert(plain, type(message))
-
-
 def websocket_address(address: str) -> str:
     """`http://host:port` -> `ws://host:port/api/agents`. Raises ValueError for anything else."""
     scheme, separator, rest = address.rstrip("/").partition("://")
@@ -323,34 +300,3 @@ def websocket_address(address: str) -> str:
     if not separator or scheme not in kinds:
         raise ValueError(f"invalid coordinator address {address!r}; expected http://HOST:PORT or https://HOST:PORT")
     return f"{kinds[scheme]}://{rest}/api/agents"
-
-
-class Credential:
-    """The agent's token: the content of a token file, or the credential issued for a one-time join token.
-
-    An issued credential is stored beside the token file for later restarts, but a newer token file overrides it.
-    `token_file()` and `token()` raise OSError or ValueError while there is no file.
-    """
-
-    def __init__(self, token_file: Callable[[], Path], node: str) -> None:
-        self._token_file = token_file
-        self._node = node
-        self._issued = ""
-
-    def token(self) -> str:
-        path = self._token_file()
-        stored = self._stored_path(path)
-        try:
-            if stored.stat().st_mtime >= path.stat().st_mtime:
-                return stored.read_text().strip()
-        except OSError:
-            pass  # the usual case: no credential was issued
-        return self._issued or path.read_text().strip()
-
-    def store(self, credential: str) -> None:
-        """Store the credential that the coordinator has issued. On OSError it is still used until the agent exits."""
-        self._issued = credential
-        write_bytes(self._stored_path(self._token_file()), credential.encode() + b"\n")
-
-    def _stored_path(self, path: Path) -> Path:
-        return path.with_name(f"{path.name}.{self._node.replace('/', '_')}")

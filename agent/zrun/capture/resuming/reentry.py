@@ -39,7 +39,8 @@ from zrun.capture.saving.marks import Mark
 from zrun.capture.saving.routes import follow
 from zrun.capture.script import header_layers
 from zrun.capture.script.frames import Scope
-from zrun.capture.script.passes import LoopPass, Passes
+from zrun.capture.script.loop_pass import LoopPass
+from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.restoring.restorer import GraphRestorer

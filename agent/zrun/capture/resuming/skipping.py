@@ -19,8 +19,9 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.resuming.loaded_state import LoadedState
 from zrun.capture.saving.marks import Mark, digest_of_item, mark_of
 from zrun.capture.script import header_layers, passes
+from zrun.capture.script.loop_pass import LoopPass
 from zrun.capture.script.nest import Level
-from zrun.capture.script.passes import LoopPass, Passes
+from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders, trace_feeders
 
 _SPARE_PASSES: Final = 1000

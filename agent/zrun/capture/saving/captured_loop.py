@@ -68,19 +68,17 @@ class CapturedLoop:
         return self._rank.part(StateSequence)
 
     def begin(self, frame: FrameType, arguments: list[str], steps_before: int) -> LoopPlan:
-        """Begin to save, at the top of the loop's body in `frame`, and return the plan. Collective."""
+        """Begin to save, at the top of the loop's body in `frame`, and return the plan. Collective.
+
+        The plan's `training` is a random id. Every save carries it, which ties the save to this loop.
+        """
         scopes = self.nest.scopes(frame, only_live=True)
         models, optimizers = self._agree_on_routes(scopes)
         components = self.attach(
             models=[follow(self.nest.own, scopes, route) for route in models],
             optimizers=[follow(self.nest.own, scopes, route) for route in optimizers],
         )
-        # Every optimizer that has stepped must be among the objects that the components save.
-        saved_ids = set(map(id, components.held().values()))
-        stepping = optimizer_steps_of(self._rank).stepping()
-        if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
-            # `_take_baseline`, below, raises this refusal on all ranks together.
-            self.state.refusal = RefusalError("no variable leads to the optimizer")
+        self._check_optimizers_are_saved(components)
 
         planned = LoopPlan(
             training=self._sequence.open().broadcast_from_rank_zero(uuid.uuid4().hex),
@@ -93,17 +91,27 @@ class CapturedLoop:
             **plan.describe_nest(self.nest),
         )
 
+        # Each state records whether the set-up has loaded one of the script's own checkpoints.
         self.state.read_checkpoint = self._tracker.resumption.has_resumed()
         loop_saver = self._take_baseline()
-
-        # Nothing was restored, so the job's saves continue from the live state. They carry the plan's random id,
-        # `training`, which ties them to this loop.
-        self._sequence.continue_after(self._training.step)
-        self._sequence.saver.adopt({"training": planned.training}, components.strategy, self._rank.rank)
-        self._sequence.saver.save_initial(restored=None)
+        self._continue_from_live_state(planned.training, components)
         loop_saver.on_first_state = partial(self.record_plan, planned)
         loop_saver.start(components, planned.training)
         return planned
+
+    def _check_optimizers_are_saved(self, components: LoopComponents) -> None:
+        """Note a refusal if an optimizer that has stepped is not among the objects that the components save."""
+        saved_ids = set(map(id, components.held().values()))
+        stepping = optimizer_steps_of(self._rank).stepping()
+        if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
+            # `_take_baseline`, below, raises this refusal on all ranks together.
+            self.state.refusal = RefusalError("no variable leads to the optimizer")
+
+    def _continue_from_live_state(self, training_id: str, components: LoopComponents) -> None:
+        """Start the job's schedule of saves at the current step, without restoring anything."""
+        self._sequence.continue_after(self._training.step)
+        self._sequence.saver.adopt({"training": training_id}, components.strategy, self._rank.rank)
+        self._sequence.saver.save_initial(restored=None)
 
     def _agree_on_routes(self, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
         """Return the routes to the models that all ranks have, and those to the optimizers."""
@@ -140,9 +148,9 @@ class CapturedLoop:
         loop_saver = LoopSaver(self._rank, self._tracker, self.state, self._guard)
         self.saver = loop_saver
         self.prologue = PrologueWatch(self._tracker, self.nest)
-        self.state.try_to_take()
-        self.state.leave()
-        loop_saver.agree_on_refusal()
+        self.state.try_to_take()  # sets `state.refusal` if a variable cannot be saved
+        self.state.leave()  # drops what was taken, because the baseline itself is never saved
+        loop_saver.agree_on_refusal()  # raises on all ranks if any has a refusal
         return loop_saver
 
     def record_plan(self, planned: LoopPlan) -> None:
@@ -173,13 +181,9 @@ class CapturedLoop:
             self._training.remove_saver(loop_saver)
         with suppress(Exception):  # another rank may be gone
             if failed:
-                sequence.saver.leave()
+                sequence.saver.leave()  # gives the save in progress only a short time
             else:
-                sequence.saver.finish()
-                # A loop that ends for a stop, or through the script's SIGTERM handler, may be resumed. Any other is
-                # complete, so its checkpoints are marked for deletion, which happens once the job has succeeded.
-                if self._rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self._rank)):
-                    sequence.cache.training_ended(framework_saved=False)
+                self._finish_saves()
 
         # Empty objects replace all that refers to the script's models.
         sequence.saver.attach(TrainState())
@@ -188,3 +192,12 @@ class CapturedLoop:
         self.state.held = dict  # a function that returns no objects
         self.state.leave()
         self.components = None
+
+    def _finish_saves(self) -> None:
+        """Wait for the save in progress. If the loop is complete, have its checkpoints deleted once the job succeeds.
+
+        A loop that ends for a stop, or through the script's SIGTERM handler, is not complete and may be resumed.
+        """
+        self._sequence.saver.finish()
+        if self._rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self._rank)):
+            self._sequence.cache.training_ended(framework_saved=False)

@@ -31,8 +31,9 @@ from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.marks import Mark, mark_of
 from zrun.capture.script import passes, syntax
 from zrun.capture.script.frames import Scope
+from zrun.capture.script.loop_pass import LoopPass
 from zrun.capture.script.nest import Nest
-from zrun.capture.script.passes import LoopPass, Passes
+from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders
 from zrun.capture.variables.graph import CONTENT, is_node
 from zrun.capture.variables.history import History

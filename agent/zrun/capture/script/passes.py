@@ -1,12 +1,8 @@
 """Follows each pass over a DataLoader, so that a resume can continue it in the middle.
 
-An EpochReader does the work. It skips the earlier batches without loading them, and loads the last few again. A loop's
-header may wrap the loader in `enumerate`, tqdm or a prefetcher, which must count the skipped batches too. So a restored
-pass first *serves* as many batches as had been read, with one batch standing in for all that were skipped.
-
-For example, a pass that was saved after 40 batches keeps up to three reloaded ones. With batches 38 to 40, it serves
-batch 38 for the first 38 reads, and then 39 and 40. It is then *in place*, and after `end_serving` it reads batch 41.
-The script trains on no stand-in, because the loop skips its body meanwhile.
+A LoopPass (loop_pass.py) records one pass, and its `reader` counts the batches. After a restart, that reader returns to
+the saved batch. The pass then *serves* stand-ins for the batches that had been read, so that wrappers such as
+`enumerate` count them too, while the loop skips its body.
 
 A `Guard` is a context manager that catches the errors of zrun's own code, so that they do not reach the script. A
 RefusalError says that the loop cannot be resumed exactly.
@@ -17,7 +13,6 @@ RefusalError says that the loop cannot be resumed exactly.
 import sys
 import threading
 import weakref
-from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from itertools import islice
 from types import CodeType
@@ -25,13 +20,13 @@ from typing import Any, Final
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import frames
-from zrun.capture.script.loader_settings import premises_of, rewind, stream_integers_of
+from zrun.capture.script.loader_settings import premises_of, rewind
+from zrun.capture.script.loop_pass import LoopPass, StandIns
 from zrun.capture.script.pass_replay import PassReader, replay_pass
 from zrun.core.errors import message_of
 from zrun.core.hooks.patches import Patches
 from zrun.state.components import rng
 from zrun.state.loaders.loader_workers import OtherLoaders
-from zrun.state.loaders.reading import EpochReader
 from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
@@ -47,58 +42,6 @@ pass -> loader -> iterator.
 """
 _CALLER_DEPTH: Final = 16
 """How many frames of each read's stack are kept."""
-
-
-class StandIns:
-    """Serves `count` batches, of which it has only the `recent` ones. Any further read gets the last again."""
-
-    def __init__(self, count: int, recent: deque[Any]) -> None:
-        self.unserved = count
-        self.recent = recent
-
-    def serve(self) -> Any:
-        batch = self.recent[0]
-        self.unserved = max(0, self.unserved - 1)
-        later_batches = len(self.recent) - 1
-        # Repeat the oldest batch until the later ones suffice for the remaining reads. Never drop the last.
-        if later_batches > 0 and later_batches >= self.unserved:
-            self.recent.popleft()
-        return batch
-
-
-class LoopPass:
-    """One pass over a loader, from `iter(loader)` on."""
-
-    def __init__(self, reader: EpochReader, loader: Any) -> None:
-        self.loader = loader
-        self.reader: EpochReader | None = reader
-        """The pass's reader, or None once the pass has ended."""
-        self.first_read: dict[str, Any] | GlobalStates | None = None
-        """The random generators' states before the first batch. Without workers, that is when the sampler shuffles."""
-        self.counters = stream_integers_of(loader)
-        """An IterableDataset's integer attributes before the pass, such as an `epoch` by which it shuffles."""
-        self.premises: dict[str, Any] | None = None
-        """The loader's settings after the first batch, which must not change during the pass."""
-        self.callers: list[tuple[CodeType, int]] = []
-        """The lines on the stack at its latest read. They show which of the script's loops reads this pass."""
-
-        self.restored: int | None = None
-        """The index of the saved pass that it continues, or None for a new pass."""
-        self.successor: Any = None
-        """The iterator that does the reading, if a resume has had to create another."""
-        self.stand_ins: StandIns | None = None
-        """What a restored pass serves instead of reading, until `Passes.end_serving`."""
-
-    @property
-    def has_ended(self) -> bool:
-        return self.reader is None
-
-    @property
-    def is_in_place(self) -> bool:
-        return self.stand_ins is None or not self.stand_ins.unserved
-
-    def is_read_at(self, code: CodeType, lines: range) -> bool:
-        return any(caller is code and line in lines for caller, line in self.callers)
 
 
 def pass_of(iterator: Any) -> LoopPass | None:
@@ -173,6 +116,7 @@ class Passes:
             self._note_read(loop_pass)
             return loop_pass.stand_ins.serve()
 
+        # After a resume, the script may still hold its own iterator, while the `successor` has the saved position.
         source = iterator if loop_pass.successor is None else loop_pass.successor
         if loop_pass.reader is None or not self.is_on:
             return original(source)
@@ -184,6 +128,7 @@ class Passes:
             loop_pass.reader = None
             loop_pass.loader = None  # with persistent workers, it refers to the iterator
             raise
+        # After the first batch, note the loader's settings that must not change during the pass.
         if loop_pass.premises is None:
             with self._guard:
                 loop_pass.premises = premises_of(loop_pass.loader)
@@ -210,6 +155,7 @@ class Passes:
         return [loop_pass for loop_pass in self.under_way() if loop_pass.is_read_at(code, lines)]
 
     def state_of(self, loop_pass: LoopPass) -> dict[str, Any]:
+        """Return what `restore` needs. Refuse a pass whose batches could not be read again in the same order."""
         assert loop_pass.reader is not None
         loader = loop_pass.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
@@ -218,6 +164,7 @@ class Passes:
             for premise, value in premises_of(loader).items():
                 if value != loop_pass.premises.get(premise):
                     raise RefusalError(f"training changes {premise}")
+
         # The generators' states are converted to their stored form only at the pass's first save.
         if isinstance(loop_pass.first_read, GlobalStates):
             loop_pass.first_read = rng.capture(devices=False, states=loop_pass.first_read)
@@ -270,12 +217,7 @@ class Passes:
             successor, recent = replay_pass(reader, loader, state)
         finally:
             self._is_restoring = False
-
-        name = f"the DataLoader of {type(loader.dataset).__name__}"
-        if reader.batches != state["reader"]["batches"]:
-            raise RefusalError(f"{name} ends before its saved batch")
-        if reader.difference:
-            self.other_order = f"{name} {reader.difference}"
+        self._check_replay(reader, loader, saved_batches=state["reader"]["batches"])
 
         loop_pass.first_read = state["first_read"]
         loop_pass.premises = premises_of(loader) if reader.batches else None
@@ -291,6 +233,14 @@ class Passes:
         self._live_passes[self._count] = loop_pass
         vars(iterator)[_ATTRIBUTE] = loop_pass
         return iterator
+
+    def _check_replay(self, reader: PassReader, loader: Any, saved_batches: int) -> None:
+        """Refuse a loader that has ended before the saved batch, and note one that has given other batches."""
+        name = f"the DataLoader of {type(loader.dataset).__name__}"
+        if reader.batches != saved_batches:
+            raise RefusalError(f"{name} ends before its saved batch")
+        if reader.difference:
+            self.other_order = f"{name} {reader.difference}"
 
     def end_serving(self) -> None:
         for loop_pass in self._live_passes.values():

@@ -2,7 +2,8 @@
 
 progress.py   reports the steps and phases
 fit_call.py   chooses what a call of `fit` resumes from, and records Lightning's checkpoints
-driver.py     saves and restores zrun's own state, with loop_state.py, data_position.py and hook_state.py
+driver.py     saves and restores zrun's own state, with loop_state.py, data_position.py and hook_state.py;
+              driver_hooks.py routes Lightning's calls to it
 callback.py   ZrunCallback, which a script may add itself
 """
 

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from zrun.core.errors import message_of
-from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState, find_attributes
@@ -27,110 +26,25 @@ from zrun.integrations.lightning.resize import FitResize
 from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import Saved, find_samples
-from zrun.restart.script_saves import room
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
-from zrun.state.tensors import allowance
-from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.framework import framework_steps_of
 
-_installed: list[Patches] = []
-"""One entry for each Lightning package that has the hooks. Its `module` has that package's Trainer."""
-_running: list["ManagedLoop"] = []
+running_loops: list["ManagedLoop"] = []
 """The loops of the calls of `fit` in progress.
 
 Nothing is stored on a trainer while it trains, because scripts copy and pickle it.
 """
 
 
-def install(patches: Patches, _rank: RankContext) -> None:
-    """Install the hooks that only this needs. fit_call.py wraps the start of the loop and the saves."""
-    for target, method in (
-        ("_CheckpointConnector.restore_model", ManagedLoop.load),
-        ("_CheckpointConnector.restore_datamodule", ManagedLoop.load),
-        ("_CheckpointConnector.restore_callbacks", ManagedLoop.load),
-        ("_CheckpointConnector.restore_training_state", ManagedLoop.load_training),
-        ("Trainer._run_stage", ManagedLoop.run),
-        ("_FitLoop.on_advance_start", ManagedLoop.begin_epoch),
-        ("_FitLoop.on_run_end", ManagedLoop.end),
-        ("_TrainingEpochLoop.advance", ManagedLoop.advance),
-    ):
-        patches.around(target, partial(_dispatch, method))
-    patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
-    patches.around("pl.loops.fetchers._PrefetchDataFetcher.__next__", partial(_fetch, DataPosition.read))
-    patches.around("pl.plugins.io.TorchCheckpointIO.save_checkpoint", _write)
-    _installed.append(patches)
-
-
-def _dispatch(
-    method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
-) -> Any:
-    """Pass a call of Lightning's to that `method` of its trainer's loop, or just make it if there is no such loop."""
-    for loop in _running:
-        if loop.trainer is getattr(owner, "trainer", owner) and loop.is_needed:
-            return method(loop, partial(original, owner, *args, **kwargs))
-    return original(owner, *args, **kwargs)
-
-
-def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
-    """Do as `_dispatch` does, for the fetcher of a loop's training data."""
-    for loop in _running:
-        if loop.is_needed and loop.data.owns(fetcher):
-            return method(loop.data, partial(original, fetcher))
-        if method is DataPosition.begin_epoch and loop.data.owns(fetcher):
-            # zrun no longer saves this loop. Its earlier seek in a stream must not affect the epoch that begins now.
-            loop.data.end_pass()
-    return original(fetcher)
-
-
-def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Write Lightning's checkpoint. If the disk is full and zrun can free some of its own space, write it again."""
-    return room.retrying(partial(original, *args, **kwargs))
-
-
-def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":
-    """Return the loop of this call of `fit`, or None if zrun keeps no state of it."""
-    if not any(isinstance(trainer, patches.module.Trainer) for patches in _installed):
-        return None
-    managed = ManagedTraining(files, trainer.world_size)
-    if managed.active:
-        with managed.guard:
-            # Tell zrun's memory budget whether Lightning's saves gather the optimizer's state on a host.
-            allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
-            if (obstacle := _find_obstacle(trainer)) is None:
-                return ManagedLoop(trainer, managed, files, has_callback=has_callback)
-            managed.step_aside(obstacle)
-    return None
-
-
-def _saves_shards(strategy: Any) -> bool:
-    """Read the setting of DeepSpeedStrategy, FSDPStrategy or ModelParallelStrategy."""
-    return (
-        getattr(strategy, "strategy_name", None) == "deepspeed"
-        or getattr(strategy, "_state_dict_type", None) == "sharded"
-        or bool(getattr(strategy, "_save_distributed_checkpoint", False))
-    )
-
-
-def _find_obstacle(trainer: Any) -> str | None:
-    """Return why zrun cannot save this trainer's state, or None if it can."""
-    step = trainer.lightning_module.training_step
-    code = getattr(getattr(step, "__wrapped__", step), "__code__", None)
-    if code is not None and "dataloader_iter" in code.co_varnames[: code.co_argcount]:
-        return "training_step reads its batches itself"
-    if trainer.strategy.root_device.type == "xla":
-        return "XLA devices are not supported"
-    loops = (trainer.fit_loop, trainer.fit_loop.epoch_loop)
-    if [type(loop).__name__ for loop in loops] != ["_FitLoop", "_TrainingEpochLoop"]:
-        return "the trainer has its own training loop"
-    return None
-
-
 class ManagedLoop:
     """Follows the position of one call of `fit`, and returns to it after a restart.
 
-    The methods with an `original` are hooks, which get Lightning's call, ready to be made. fit_call.py calls the rest.
+    The methods with an `original` are hooks (driver_hooks.py), which get Lightning's call, ready to be made.
+    fit_call.py calls the rest.
+
     `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
 
     After an error inside `managed.guard`, zrun *steps aside*: it stops saving its state, and the training goes on. An
@@ -170,7 +84,7 @@ class ManagedLoop:
         """`restore` has run."""
         self._framework_saved_step = -1
         """The step of Lightning's newest checkpoint."""
-        _running.append(self)
+        running_loops.append(self)
 
     @property
     def is_needed(self) -> bool:
@@ -215,13 +129,18 @@ class ManagedLoop:
     def run(self, original: Callable[[], Any]) -> Any:
         """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
         self._is_real_training = True
-        # Lightning would take a checkpoint at `max_steps` for finished, although a smaller global batch may leave
-        # steps to train. So let `plan` move `max_steps` first, for which it needs the loader.
         if self._resize.from_checkpoint and 0 < self.trainer.max_steps <= self.trainer.global_step:
-            self.trainer.fit_loop.setup_data()
-            with self.managed.guard:
-                self._resize.plan()
+            self._move_last_step_early()
         return original()
+
+    def _move_last_step_early(self) -> None:
+        """Adapt `max_steps` to the global batch, before Lightning takes a checkpoint at that step for finished.
+
+        With a smaller global batch than at the save, steps may be left to train.
+        """
+        self.trainer.fit_loop.setup_data()  # `plan` needs the loader
+        with self.managed.guard:
+            self._resize.plan()
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
@@ -386,7 +305,7 @@ class ManagedLoop:
         return original()
 
     def close(self) -> None:
-        _running.remove(self)
+        running_loops.remove(self)
         progress.restoring.discard(id(self.trainer))
         self._resize.close()
         self.data.end_pass()

@@ -114,9 +114,9 @@ def _restore(
     )
     fit.requested = checkpoint_path
     if is_on("lightning-engine"):
-        from zrun.integrations.lightning import driver  # it needs zrun.state
+        from zrun.integrations.lightning import driver_hooks  # it needs zrun.state
 
-        fit.loop = driver.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
+        fit.loop = driver_hooks.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
 
     managed = None if fit.loop is None else fit.loop.managed
     # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.

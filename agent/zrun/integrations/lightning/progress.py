@@ -39,7 +39,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def before_read(loop: Any, *_: Any, **__: Any) -> None:
         observers.framework.on_step_begin(loop.trainer.global_step + 1)
 
-    # driver.py wraps this method later, and so runs first: it ends the previous step before this begins the next.
+    # driver_hooks.py wraps this later, and so runs first: it ends the previous step before this begins the next.
     observers.observe("_TrainingEpochLoop.advance", before=before_read)
 
 

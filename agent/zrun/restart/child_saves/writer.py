@@ -4,8 +4,7 @@ A script may pass its state to a child process, which calls `torch.save` while t
 those files only if they are in the *ledger*, the job's log of saved files, so the child enters them there. As a rank
 does, it also preserves an earlier attempt's checkpoint before replacing it, unless this attempt has resumed.
 
-A *series* is the files whose paths differ only in their numbers, such as `ckpt-10.pt` and `ckpt-20.pt`. `Holds` is a
-set of the flags WEIGHTS and OPTIMIZER, which say what a saved value contains.
+`Holds` is a set of the flags WEIGHTS and OPTIMIZER, which say what a saved value contains.
 """
 
 import json
@@ -90,11 +89,8 @@ class _Writer:
     Until then the files wait, because the process may only prepare data. A save has the rank's step at its first file,
     and the next save begins when the weights or the optimizer are written again.
 
-    A converter or an evaluator saves weights too, but old ones, to which a restart must not return. So:
-
-    - What a fork has inherited has the step of the fork.
-    - Once the process has loaded weights from a file, it can only continue a series of saves, and not begin one.
-    - Beside the ranks' own checkpoints, weights begin a series only together with an optimizer's state.
+    A converter or an evaluator saves weights too, but old ones, to which a restart must not return. So a file is
+    trusted more if it continues a *series*: paths that differ only in their numbers, as `ckpt-10.pt` and `ckpt-20.pt`.
     """
 
     def __init__(self, training: Description, guard: Guard) -> None:
@@ -102,12 +98,14 @@ class _Writer:
         self._has_loaded_weights = False
         self._writes_checkpoints = False
         """A save of this process is in the ledger, so it is known to write checkpoints."""
+
         self._guard = guard
         self._training = training
         self._shapes = {tuple(shape) for shape in training.shapes}
         """The shapes by which a saved value is recognized as the rank's weights."""
         self._ledger = Ledger(Path(training.node_dir), training.attempt, training.rank)
         self._ledger.listeners.append(self._tell_rank)
+
         self._waiting: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_MAX_WAITING_ENTRIES)
         """The ledger events and their fields that are held back until the save has all its required parts."""
         self._step = 0
@@ -132,32 +130,42 @@ class _Writer:
         """
         holds = file_types.contents_of(value, self._shapes)
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
-            self.has_saved_weights = True
-            # From now on, also follow this process's other writes, renames and removals.
-            if file_hooks := patches.acquire("child-files"):
-                file_hooks.listen(self._guard.wrap(self._audit))
-
+            self._on_first_weights()
         if holds:
             # `in_place` says that the file is about to be overwritten, as opposed to renamed over or removed.
             self._preserver.preserve(path, in_place=True)
-
-        # A process that has loaded weights may be a converter. Ignore its file unless it continues a save or a series.
-        if self._has_loaded_weights and not self._extends_save(holds) and not is_in_series(self._ledger, path):
+        if self._may_be_conversion(holds, path):
             return
 
         if not self._extends_save(holds):
             self._begin_save(value)
         self._saved_parts |= holds
-        # The ranks write checkpoints of their own, so weights alone under a new name may be just an export.
-        if holds == Holds.WEIGHTS and ranks_save_weights(self._ledger) and not is_in_series(self._ledger, path):
+        if self._may_be_export(holds, path):
             self._required_parts = Holds.WEIGHTS | Holds.OPTIMIZER
 
+        self._queue_file(value, holds, path)
+        if self._required_parts in self._saved_parts:
+            self._enter_files()
+
+    def _on_first_weights(self) -> None:
+        """From now on, also follow this process's other writes, renames and removals."""
+        self.has_saved_weights = True
+        if file_hooks := patches.acquire("child-files"):
+            file_hooks.listen(self._guard.wrap(self._audit))
+
+    def _may_be_conversion(self, holds: Holds, path: Path) -> bool:
+        """Whether the process has loaded weights from a file, and this one continues neither a save nor a series."""
+        return self._has_loaded_weights and not self._extends_save(holds) and not is_in_series(self._ledger, path)
+
+    def _may_be_export(self, holds: Holds, path: Path) -> bool:
+        """Whether the file has only weights and a new kind of name, while the ranks write checkpoints of their own."""
+        return holds == Holds.WEIGHTS and ranks_save_weights(self._ledger) and not is_in_series(self._ledger, path)
+
+    def _queue_file(self, value: object, holds: Holds, path: Path) -> None:
         kind = file_types.kind_of_value(value, path)
         fields = {"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()}
         # The file is not from the script's set-up. It has no save id, which marks it as saved in the background.
         self._waiting.append(("written", fields | {"setup": False, "save": None}))
-        if self._required_parts in self._saved_parts:
-            self._enter_files()
 
     def _extends_save(self, holds: Holds) -> bool:
         """Return whether a file belongs to the current save: one has begun, and the file repeats none of its parts."""

@@ -11,5 +11,5 @@ directory, which later attempts replay. A *save* is the files that the ranks wri
     handover.py                 passes that to the script, through restart_args.py or resume_option.py
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
-    extra_saves.py              manages the saves that zrun has asked for, with staging.py and shield.py
+    extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
 """

@@ -28,7 +28,7 @@ from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
-from zrun.restart.script_saves import latest, shield
+from zrun.restart.script_saves import held_files, latest
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.recording.pending_saves import PendingSaves
@@ -254,7 +254,7 @@ class Announcer:
         """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
         with self._tracker.paused():
             # Leave out the writes that zrun has undone by putting the earlier files back.
-            recorded = saves.replay(shield.without_undone(self._tracker.ledger.read()))
+            recorded = saves.replay(held_files.without_undone(self._tracker.ledger.read()))
             # A save is `damaged` once some of its files have been replaced or removed.
             finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
             if finished and finished[-1].damaged:
@@ -268,7 +268,7 @@ class Announcer:
         if not may_have_saved:
             return
 
-        recorded_saves = saves.replay(shield.without_undone(self._tracker.ledger.read()))
+        recorded_saves = saves.replay(held_files.without_undone(self._tracker.ledger.read()))
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._announce(newest.step, newest.path, is_export=newest.is_export)

@@ -22,7 +22,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import own_errors, shield
+from zrun.restart.script_saves import held_files, own_errors
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
@@ -116,7 +116,7 @@ def _repair_earlier_output(tracker: Tracker) -> None:
     reads.insist("the job's earlier output", tracker.output.recover)
     # An extra save may have left its hidden folder, and files of the script that it had moved out of the way.
     extra_saves_of(tracker.rank).take_over(tracker.entries)
-    shield.put_back_all(tracker.entries, tracker.rank.say)
+    held_files.put_back_all(tracker.entries, tracker.rank.say)
     # The script's own save may have been cut off, and the script must not resume from it.
     reads.retry(tracker.handover.set_aside_unfinished)
 

@@ -8,36 +8,29 @@ could cost it one of them in two ways:
 
 Against both, zrun *holds* files: it keeps them outside the program's folder during the call, and then puts them back.
 Throughout, `path` is where the program has a file, and `place` is where zrun holds it. Both go to the *ledger*, the
-job's log of saves, from which `put_back_all` finishes the work after a kill.
+job's log of saves, from which held_files.py finishes the work after a kill.
 """
 
 import hashlib
 import os
-import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.formats.script_saves import file_types, history, kept_files
-from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves import file_types, kept_files
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.held_files import HELD, RELEASED, put_back, remove_place
 from zrun.watch.steps.training import training_of
 
-_HELD: Final = "held"
-"""The ledger's event for a path that is about to be held."""
-_RELEASED: Final = "held-released"
-"""The ledger's event for a forced save that has succeeded."""
-_OPERATIONS: Final = ("written", "moved", "removed")
-"""The ledger's events for the program's own file operations."""
 _FILE_CLOCK: Final = 5
 """CLOCK_REALTIME_COARSE. Files get their times from it, and it lags the exact clock by some milliseconds."""
 _places_in_ledger: set[Path] = set()
-"""The places for which this process has written a _HELD entry."""
+"""The places for which this process has written a HELD entry."""
 
 
 class Shield:
@@ -65,6 +58,7 @@ class Shield:
         self._renamed: set[Path] = set()
         """The held paths that the program has only renamed. They are not lost, so `release` does not put them back."""
         self._created: list[Path] = []
+        """The files and folders that the forced save has created, oldest first."""
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -144,28 +138,28 @@ class Shield:
             # A program may list its folder after every step, which hides the same extra saves each time. One entry
             # is enough for those. A forced save always needs its own, which tells the next attempt what to undo.
             if self._forced or place not in _places_in_ledger:
-                self._note(_HELD, path=str(path), place=str(place), forced=self._forced)
+                self._note(HELD, path=str(path), place=str(place), forced=self._forced)
                 _places_in_ledger.add(place)
             with suppress(OSError):
                 self._held[path] = kept_files.keep(path, [place], means)
                 return
-            _remove_place(place)
+            remove_place(place)
 
     def release(self) -> None:
         """Call after a forced save that has succeeded on all ranks, and after any other call. Raises OSError."""
         if self._held and self._forced:
-            self._note(_RELEASED)
+            self._note(RELEASED)
         with self._extras.untracked():
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
                     # The path is a checkpoint that the forced save has deleted, or an extra save that was hidden.
-                    _put_back(place, path)
+                    put_back(place, path)
                 elif path in self._changed_extra_saves:
                     situation = f"the program has saved {path} again. The earlier one has been changed by someone"
                     self._extras.rank.warn(f"{situation}, and is kept as {place}")
                     continue
                 # The file is back, or the program has renamed or replaced it. Either way, `place` is no longer needed.
-                _remove_place(place)
+                remove_place(place)
 
     def undo(self) -> None:
         """Call after a forced save that has failed. Raises OSError."""
@@ -177,83 +171,13 @@ class Shield:
                     elif _may_be_checkpoint(path):
                         path.unlink()
             for path, place in self._held.items():
-                _put_back(place, path)
-                _remove_place(place)
+                put_back(place, path)
+                remove_place(place)
 
     def _note(self, event: str, **fields: object) -> None:
         if self._extras.ledger is not None:
             self._extras.ledger.append(event, step=self._step, **fields)
 
 
-# In the next attempt
-
-
-def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
-    """Put back what a killed attempt was holding. Call on every rank before the script starts.
-
-    `earlier` has the ledger's entries from the earlier attempts.
-    """
-    failed_saves = _undone(earlier)
-    last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == _HELD}
-    for entry in last_entry_by_place.values():
-        place = Path(entry["place"])
-        path = Path(entry["path"])
-        was_cut_off = entry["forced"] and _save_of(entry) in failed_saves
-
-        with suppress(FileExistsError, FileNotFoundError):  # another rank is first
-            if os.path.lexists(place) and not os.path.lexists(path):
-                _put_back(place, path)
-            elif os.path.lexists(place) and was_cut_off:
-                # `path` is probably the unfinished save. It is kept all the same, because it may be the user's.
-                aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
-                _put_back(place, path, aside)
-                say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
-            elif os.path.lexists(place) and not entry["forced"]:
-                # The program has reused the name of a hidden extra save. Leave that save where it is held, because
-                # someone may have added files to it.
-                continue
-            # The file is back, or else a forced save has succeeded and replaced it.
-            _remove_place(place)
-
-
-def without_undone(entries: list[Entry]) -> list[Entry]:
-    """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
-    # First drop those of a script's set-up, and then those of failed forced saves.
-    entries = history.without_put_back(entries)
-    undone = _undone(entries)
-    return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in undone]
-
-
-def _undone(entries: list[Entry]) -> set[tuple[int, int]]:
-    """Return the attempt and the step of each forced save that has held files and has not succeeded."""
-    begun = {_save_of(entry) for entry in entries if entry["event"] == _HELD and entry["forced"]}
-    return begun - {_save_of(entry) for entry in entries if entry["event"] == _RELEASED}
-
-
-def _save_of(entry: Entry) -> tuple[int, int]:
-    return entry["attempt"], entry.get("step", 0)
-
-
 def _may_be_checkpoint(path: Path) -> bool:
     return path.is_dir() or bool(file_types.kind_of_name(path))
-
-
-def _put_back(place: Path, path: Path, aside: Path | None = None) -> None:
-    """Move the held file from `place` back to `path`.
-
-    Whatever is at `path` now moves to `aside`, or else into the folder of `place`, with which it is deleted later.
-    Raises FileExistsError on every rank but the first to get here.
-    """
-    replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
-    # Only one rank can create the folder, and `lstat` raises if another has already put the file back.
-    replaced.mkdir()
-    place.lstat()
-    kept_files.put_back(place, path, [aside or replaced / path.name])
-
-
-def _remove_place(place: Path) -> None:
-    """Delete the folder that `_hold` has made for `place`, and the run directory's store if that is now empty."""
-    shutil.rmtree(place.parent, ignore_errors=True)
-    if place.parent.parent.name == kept_files.STORE:
-        with suppress(OSError):  # it holds something else
-            place.parent.parent.rmdir()

@@ -15,7 +15,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import shield
+from zrun.restart.script_saves import held_files
 from zrun.restart.script_saves.appends import Appends
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
@@ -59,7 +59,7 @@ class Tracker:
         self.rank = rank
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
-        self.entries = shield.without_undone(ledger.earlier())
+        self.entries = held_files.without_undone(ledger.earlier())
         """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
         self.earlier = history.replay(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
@@ -150,7 +150,7 @@ class Tracker:
         with self.guard, self.paused():
             if restored_paths := self._removed.put_back(self._training.step):
                 # These count as files of earlier attempts again. The ledger has what was known of them.
-                files = history.replay(shield.without_undone(self.ledger.read()))
+                files = history.replay(held_files.without_undone(self.ledger.read()))
                 self.earlier.update({path: files[path] for path in restored_paths if path in files})
 
     def before_update(self, _optimizer: object) -> None:

@@ -21,7 +21,7 @@ from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import end_ordered
-from zrun.worker.command import stand_in
+from zrun.worker.command.signal_handlers import handling_signals
 
 _POLL_S: Final = 0.05
 
@@ -39,7 +39,7 @@ class ChildProgram:
 
         With `should_launch`, the program is expected to start a training, and the user is warned if zrun saw none.
         """
-        with stand_in.handling_signals(self._pass_on):
+        with handling_signals(self._pass_on):
             while self._process.poll() is None and self._folder.ended() is None:
                 time.sleep(_POLL_S)
 

@@ -23,8 +23,8 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent, end_ordered
-from zrun.worker.command import stand_in
 from zrun.worker.command.description import trains_itself
+from zrun.worker.command.signal_handlers import handling_signals
 
 _POLL_S: Final = 0.05
 _AGENT_ANSWERS_S: Final = 30.0
@@ -125,7 +125,7 @@ class LaunchWatch:
         # The launches are separate jobs, so signals must be relayed to them while this process waits.
         if isinstance(error, KeyboardInterrupt):
             folder.relay(signal.SIGINT)
-        with stand_in.handling_signals(folder.relay):
+        with handling_signals(folder.relay):
             if isinstance(error, KeyboardInterrupt | EndedByAgent):
                 folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
             processes.await_launches(folder)

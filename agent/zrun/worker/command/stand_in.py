@@ -1,42 +1,34 @@
 """Stands in for a launcher: has zrun run the launch as a job, and waits for that as the launcher would have.
 
-The job is run by a takeover process, a child of this one, so it has the launcher's streams, directory and limits. It
-has a session of its own, because callers kill their launcher soon after a signal, while the job is still saving.
-
-Take `zrun bash train.sh`, whose script calls torchrun. The *host* is zrun's process that runs this command, the
-*caller* is bash, and the torchrun process is the stand-in. Host and stand-in share a CommandFolder. Its files list the
-running launches, and `ended()` gives an exit status once the whole command must end, as after a preemption.
-
-A Python program that the command runs without any launcher can be taken over in the same way. It is called a *stage*.
+Take `zrun bash train.sh`, whose script calls torchrun. That torchrun process becomes the stand-in, and bash is its
+*caller*. The stand-in's child, the *takeover process*, runs the job with the launcher's streams, directory and
+limits. All processes below the command share a CommandFolder, whose files list the running launches.
 """
 
 import json
 import os
 import shlex
-import signal
 import subprocess
 import sys
-import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, NoReturn
 
 from zrun.core import env
 from zrun.core.command import injection, processes
-from zrun.core.host.procfs import ancestors
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.interpreters import RANK_PATH, own_command
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import hide_words
+from zrun.worker.command.caller_exit import exit_after_caller
+from zrun.worker.command.signal_handlers import RELAYED, handling_signals
 
-_RELAYED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _POLL_S: Final = 0.02
-_CALLER_ENDS_S: Final = 10.0
 _LAUNCHER_FAILED: Final = 1
 """torchrun's exit status after any failure of a rank."""
 _SCRIPT: Final = RANK_PATH / "zrun_stand_in.py"
@@ -57,8 +49,9 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     # If the command itself runs in several ranks of this node, only the first copy launches. The others end with 0.
     if context.is_spare_copy:
         folder.end(0)
+    # `ended()` has an exit status once the whole command must end, as after a preemption.
     if folder.ended() is not None:
-        _await_end(folder)
+        exit_after_caller(folder)
 
     # The launch gets the launcher's environment, without the entries that have loaded zrun's hooks into it.
     launch_env = injection.without(env.snapshot() if variables is None else variables)
@@ -67,7 +60,8 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request_file)]
-        # A stage keeps the file descriptors that its caller has passed to it.
+        # The child gets its own session, because callers kill their launcher soon after a signal, while the job is
+        # saving. A *stage*, a program that is taken over without any launcher, keeps the descriptors from its caller.
         process = subprocess.Popen(command, env=takeover_env, start_new_session=True, close_fds=not launch.is_stage)
     except OSError as error:
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
@@ -75,14 +69,14 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
 
     folder.register(process.pid)
     # A task of srun also passes on the signals with which Slurm warns of its time limit.
-    relayed = {*_RELAYED, *WARNINGS} if launch.is_task else _RELAYED
+    relayed = {*RELAYED, *WARNINGS} if launch.is_task else RELAYED
     with handling_signals(lambda number: folder.relay(number, process.pid), relayed):
         status = process.wait()
         # A signal has killed the takeover process, which ends the whole command.
         if status < 0:
             folder.end(processes.status_after(-status))
         if folder.ended() is not None:
-            _await_end(folder)
+            exit_after_caller(folder)
 
     if request_file.exists():  # the takeover process removes it once it has accepted the launch
         return None
@@ -155,61 +149,3 @@ def flush_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, ValueError):  # closed or replaced
             stream.flush()
-
-
-@contextmanager
-def handling_signals(handle: Callable[[int], object], wanted: Iterable[int] = _RELAYED) -> Iterator[None]:
-    """Call `handle` for the signals that end a job, unless they are ignored. Only the main thread can do that."""
-    is_main = threading.current_thread() is threading.main_thread()
-    numbers = [number for number in wanted if is_main and signal.getsignal(number) not in (signal.SIG_IGN, None)]
-    previous_handlers = {number: signal.signal(number, lambda received, _: handle(received)) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
-
-
-def _await_end(folder: CommandFolder) -> NoReturn:
-    """Exit once the host has ended the caller. A caller that saw the launcher return would go on to its next stage."""
-    context = folder.context()
-    caller_pid = os.getppid()
-    # In `zrun torchrun ...`, this process is the whole command, and the host is its parent. If the command runs as a
-    # job's rank (`context.job`), the host runs it in its own process instead.
-    is_the_command = context.host_pid == (os.getpid() if context.job else caller_pid)
-
-    received_signals: list[int] = []
-    with handling_signals(received_signals.append):
-        if is_the_command:
-            pass  # there is no caller
-        elif caller_pid == context.host_pid:
-            _await_hosts_script(context, received_signals)
-        else:
-            _await_or_kill_caller(folder, caller_pid, context.host_pid)
-    raise SystemExit(folder.ended())
-
-
-def _await_hosts_script(context: CommandContext, received_signals: list[int]) -> None:
-    """Wait for a caller that is a Python script in the host's own process, until it has exited or is unwinding."""
-    while _both_live(caller_pid=context.host_pid, host_pid=context.host_pid):
-        # The host signals this process once the script unwinds. A spare copy's host exits without unwinding.
-        if received_signals and not context.is_spare_copy:
-            return
-        time.sleep(_POLL_S)
-
-
-def _await_or_kill_caller(folder: CommandFolder, caller_pid: int, host_pid: int) -> None:
-    """Wait for the caller to exit. Kill it if it still lives _CALLER_ENDS_S after the last launch has ended."""
-    deadline = time.monotonic() + _CALLER_ENDS_S
-    while _both_live(caller_pid, host_pid):
-        if folder.running():
-            deadline = time.monotonic() + _CALLER_ENDS_S
-        elif time.monotonic() >= deadline:
-            os.kill(caller_pid, signal.SIGKILL)  # it has a handler that does not exit
-            return
-        time.sleep(_POLL_S)
-
-
-def _both_live(caller_pid: int, host_pid: int) -> bool:
-    # When the caller dies, this process gets another parent.
-    return caller_pid == os.getppid() and host_pid in ancestors(os.getpid())

@@ -49,9 +49,9 @@ from zrun.launch import command_record, stop_requests
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import backend, pid1, slurm_job
+from zrun.launch.supervisor.files import living_children
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.start import StartedSupervisor, explain_failure, wait_for_coordinator, wait_for_end
-from zrun.launch.supervisor.supervision import living_children
 from zrun.launch.task_signals import TaskSignals
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts

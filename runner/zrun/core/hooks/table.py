@@ -848,7 +848,7 @@ _LIBRARIES: Final = (
     Feature(
         "lightning-engine",
         modules=_LIGHTNING,
-        installer="integrations.lightning.driver:install",
+        installer="integrations.lightning.driver_hooks:install",
         without="Lightning gets no snapshots and no save at a stop, and resumes from its own checkpoints",
         hooks=(
             *_hooks(

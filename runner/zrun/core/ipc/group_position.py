@@ -3,20 +3,9 @@
 All ranks of a group must enter the same collectives in the same order, so comparing their positions shows who waits for
 whom in a hang. The agent derives the positions from the collectives in each heartbeat block, and reports them to the
 coordinator.
-
-A rank numbers its collectives twice. A CollectiveRecord's `sequence` counts those of all groups together, and its
-`group_sequence` those of one group. Only the latter is comparable across ranks, so it becomes the `sequence` of a
-GroupPosition. Say that a rank has started three asynchronous collectives, and only the last has finished:
-
-    sequence   group   group_sequence   finished
-    11         A       7                no
-    12         A       8                no
-    13         B       5                yes
-
-Its position in A is #8, with #7 as `oldest`. It is not `inside` #8, because it has got through a later collective.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any, Final
@@ -125,10 +114,23 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
     """Return a rank's position by group, the most recently used last.
 
     `records` has the oldest first. Any of `groups` without a record has position 0.
+
+    A record's `sequence` counts the collectives of all groups together, and its `group_sequence` those of one group.
+    Only the latter is comparable across ranks, so it becomes the position's `sequence`. Say that a rank has started
+    three asynchronous collectives, and only the last has finished:
+
+        sequence   group   group_sequence   finished
+        11         A       7                no
+        12         A       8                no
+        13         B       5                yes
+
+    Its position in A is #8, with #7 as `oldest`. It is not `inside` #8, because it has got through a later collective.
     """
     positions = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(groups)}
     # `left_at` is 0 until a collective has finished.
     newest_finished = max((record.sequence for record in records if record.left_at), default=0)
+
+    # By group, among the records so far: the first unfinished collective, and the latest, finished or not.
     oldest: dict[int, GroupPosition] = {}
     previous: dict[int, GroupPosition] = {}
     for record in records:
@@ -158,48 +160,3 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     earlier_sequences = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
     position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))
-
-
-# Naming collectives in a hang report
-
-_DEVICE_LEAD: Final = 4
-"""A device with several streams may have reached this many collectives beyond the one that blocks it."""
-_HOST_LEAD: Final = 1
-"""A host may get through a collective that fails on a peer, and then waits in the next one."""
-
-
-def collective_key(group: int, sequence: int) -> str:
-    return f"{group}:{sequence}"
-
-
-def find_modules(
-    positions: Iterable[GroupPosition], records: Iterable[CollectiveRecord], names: Mapping[int, str]
-) -> dict[str, str]:
-    """Name the FSDP module of each collective in which the rank may be stuck, as in `{"0:17": "layers.3"}`.
-
-    Those are each group's oldest unfinished collective and its newest few. A record has only its module's number, which
-    `names` translates.
-    """
-    candidates = set()
-    for position in positions:
-        lead = _DEVICE_LEAD if position.on_device else _HOST_LEAD
-        for sequence in (position.first_unfinished.sequence, *range(position.sequence - lead, position.sequence + 1)):
-            candidates.add((position.group, sequence))
-
-    return {
-        collective_key(record.group, record.group_sequence): names[record.module]
-        for record in records
-        if record.module in names and (record.group, record.group_sequence) in candidates
-    }
-
-
-def name_collective(op: str, count: int, positions: Sequence[GroupPosition]) -> str:
-    """Name the collective that a rank waits in, or else its latest, by its number within its group if that is known.
-
-    `count` is the number of collectives that the rank has entered in all groups. `positions` has the newest last.
-    """
-    if not positions:
-        return f"{op} #{count}"
-    newest = positions[-1]
-    named = newest if newest.op in POINT_TO_POINT else newest.first_unfinished
-    return f"{named.op} #{named.sequence}"

@@ -12,9 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import structs
 
-from zrun.core.ipc.group_position import GroupPosition, collective_key
+from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.events import RankPath
+from zrun.decisions.hang.collective_names import collective_key
 from zrun.decisions.hang.device_stall import compare_devices, resolve_waits
 from zrun.decisions.hang.wait_graph import Standings, find_mismatched_positions
 from zrun.wire.report import JobReport

@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.collective_names import name_collective
 from zrun.decisions.hang.collective_rate import IDLE_CPU
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.hang.wait_graph import find_wait_cause

@@ -18,13 +18,14 @@ from typing import Any, Final, cast
 
 from msgspec.structs import asdict
 
-from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition, name_collective
+from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import Account, job_account
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState, exit_code_of
 from zrun.core.strings.formatting import format_timestamp
+from zrun.decisions.hang.collective_names import name_collective
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.decisions.hang.wait_graph import Standings

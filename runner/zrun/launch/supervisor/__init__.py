@@ -1,6 +1,6 @@
 """The detached process that starts a job's coordinator and agents, and restarts them. Start with supervision.py.
 
-supervision.py   the loop
+supervision.py   the loop; files.py has its lock and its other files
 main.py          the supervisor as a process; guest.py is the same as a thread, for a launch below a command
 start.py         how a command starts it; replacement.py starts another if it dies
 backend.py       how the agents are started; ssh.py and ssh_agents.py do that over ssh

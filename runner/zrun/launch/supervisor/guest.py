@@ -26,8 +26,9 @@ from zrun.core.ipc import console, guests
 from zrun.core.ipc.shim_start import start_shim
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs.process_log import log_line
+from zrun.launch.supervisor.files import hold_lock, log_path
 from zrun.launch.supervisor.process import Child, open_log
-from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision, hold_lock, log_path
+from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision
 
 _RECONNECT_S: Final = 0.2
 

@@ -28,9 +28,10 @@ from zrun.core.ipc import descriptors
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.files import hold_lock, living_children, log_path
 from zrun.launch.supervisor.lost_nodes import LostNodeWatch
 from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap
-from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision, hold_lock, living_children, log_path
+from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision
 from zrun.launch.supervisor.waking import Waker
 
 ORPHANS_S: Final = 15.0

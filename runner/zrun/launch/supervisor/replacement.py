@@ -16,9 +16,10 @@ from zrun.core.host.procfs import Proc, is_alive
 from zrun.core.interpreters import own_command
 from zrun.core.run_dir import RunFolder
 from zrun.launch.supervisor import crash_loop
+from zrun.launch.supervisor.files import living_children
 from zrun.launch.supervisor.main import REPLACES
 from zrun.launch.supervisor.process import open_log
-from zrun.launch.supervisor.supervision import NEVER_CAME_UP, living_children
+from zrun.launch.supervisor.supervision import NEVER_CAME_UP
 from zrun.launch.supervisor.waking import Waker
 
 POLL_S: Final = 0.5

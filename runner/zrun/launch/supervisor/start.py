@@ -19,9 +19,9 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
 from zrun.launch.supervisor import backend, slurm_job
+from zrun.launch.supervisor.files import living_children, log_path
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
-from zrun.launch.supervisor.supervision import living_children, log_path
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0

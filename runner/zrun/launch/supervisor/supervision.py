@@ -2,12 +2,8 @@
 
 This is the supervisor's loop. In main.py, its two *children* are processes. In guest.py, they are *services*:
 connections to another job's coordinator and agent. The *viewer* is the `zrun` command that shows the job in a terminal.
-
-The helpers before `Supervision` handle the supervisor's files in the run directory.
 """
 
-import contextlib
-import fcntl
 import os
 import signal
 import socket
@@ -17,13 +13,13 @@ from pathlib import Path
 from typing import Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from zrun.client import slurm_record
-from zrun.client.stored import read_coordinator, read_state, read_supervisor
-from zrun.core.host import atomic_files, deleted_files, locks, private_files
-from zrun.core.host.procfs import ProcessStat, read_start_time, read_stat
+from zrun.client.stored import read_coordinator, read_state
+from zrun.core.host import atomic_files, deleted_files
+from zrun.core.host.procfs import read_start_time
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.launch.supervisor import backend, crash_loop
+from zrun.launch.supervisor.files import LaunchFiles, hold_lock
 from zrun.launch.supervisor.process import Child, children_of
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
 
@@ -35,60 +31,9 @@ _MAX_SHORT_LIVES: Final = crash_loop.LIMIT
 """The higher limit for a child that has started properly before."""
 AGENT_LEAVES_S: Final = 10.0
 """How long the agent gets to exit at the end, and how long it is not restarted after a deliberate exit."""
-LOCK_S: Final = 3.0
-"""How long to wait for supervisor.lock."""
 SHM: Final = Path("/dev/shm")  # noqa: S108 - the standard tmpfs mount
 
 C = TypeVar("C", bound=Child)
-
-
-class LaunchFiles:
-    """Keeps the files that a launch wrote, and writes them again if the run directory is deleted.
-
-    The coordinator restores its own files once the token is back, so the token is written last.
-    """
-
-    def __init__(self, folder: RunFolder) -> None:
-        self._folder = folder
-        self._contents: dict[Path, bytes] = {}
-        paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
-        for path in (*paths, slurm_record.locate(folder), backend.backend_path(folder), folder.token):
-            with contextlib.suppress(OSError):  # not every launch writes them all
-                self._contents[path] = path.read_bytes()
-
-    def restore(self) -> None:
-        """Write the missing files again. Raises OSError."""
-        # This raises if the project around the runs directory was deleted too, which must stay deleted.
-        self._folder.root.parent.parent.stat()
-        private_files.make_folder(self._folder.root)
-        for path, data in self._contents.items():
-            if not path.exists():
-                atomic_files.write_bytes(path, data)
-
-
-def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
-    """The coordinator and the agent that the last supervisor started, if they still run on this machine."""
-    last = read_supervisor(folder)
-    if last["host"] != socket.gethostname():
-        return {}
-    children = {}
-    for name, child in (("coordinator", last["coordinator"]), ("agent", last["agent"])):
-        if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
-            children[name] = stat
-    return children
-
-
-def log_path(folder: RunFolder, program: str) -> Path:
-    return folder.root / f"{program}.log"
-
-
-def hold_lock(folder: RunFolder) -> int:
-    """Lock supervisor.lock and return the descriptor. Raises BlockingIOError if another supervisor is running."""
-    handle = os.open(folder.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    locks.lock_within(handle, fcntl.LOCK_EX, folder.root, LOCK_S)  # a command may be probing the lock
-    os.ftruncate(handle, 0)
-    os.write(handle, f"{os.getpid()}\n".encode())
-    return handle
 
 
 class Supervision(ABC, Generic[C]):
@@ -171,6 +116,34 @@ class Supervision(ABC, Generic[C]):
         self._write_state()
         return 1 if self.failed else 0
 
+    def _start_due(self, now: float) -> None:
+        for child in self.children:
+            if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
+                continue
+            try:
+                self.start_child(child)
+            except OSError as error:
+                if not self._may_be_training():
+                    raise
+                self.log(f"cannot start the {child.name} yet: {error}")
+                child.not_before = now + SHORT_S
+            if child.pid:
+                self.log(f"{child.name} is process {child.pid}")
+                self._write_state()
+
+    # --- when the supervision ends
+
+    def _over(self, now: float) -> bool:
+        """Whether the supervision ends now. Also notes a failure, and dismisses a coordinator that nobody needs."""
+        self._give_up_if_hopeless(now)
+        if self.failed:
+            return True
+
+        if self.hurry and not self.agent.pid:  # the viewer already has the verdict
+            self.coordinator.signal(self.ends_coordinator)
+        # Without a death, a pid of 0 only means that the coordinator has yet to be started.
+        return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
+
     def _final(self) -> bool:
         """Whether the job is final and no resume is pending.
 
@@ -178,6 +151,19 @@ class Supervision(ABC, Generic[C]):
         """
         over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
         return over and not self.folder.resume_request.exists()
+
+    def _give_up_if_hopeless(self, now: float) -> None:
+        """Set `failed` in the two cases in which starting a child again cannot help."""
+        if self._history_is_lost() and not self._final():
+            self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
+
+        # Behind srun or ssh, a wrapper restarts the agent, and exits with GAVE_UP once it has done so too often. The
+        # job then has until `not_before` to become final, as it may be about to finish on the other nodes.
+        if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
+            self.failed_program = self.agent.name
+            self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
+
+    # --- after a child's exit
 
     def _died(self, child: C, code: int | None, now: float) -> None:
         """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
@@ -188,13 +174,24 @@ class Supervision(ABC, Generic[C]):
             self.came_up.add(child.name)
 
         child.died(code, short_s=SHORT_S, now=now)
-        # Behind srun or ssh, a wrapper restarts the agent, and exits with GAVE_UP once it has done so too often.
         if child is self.agent and code in (0, crash_loop.GAVE_UP):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
 
         self._check_crash_loop(child, code)
         self._write_state()
+
+    def _learn_port(self, child: C) -> None:
+        """Note whether the dead coordinator had come up, and keep its port for the restart.
+
+        After three failed starts, any port is allowed, because another program may have taken the old one.
+        """
+        published = read_coordinator(self.folder)
+        if published["pid"] == child.pid:
+            self.came_up.add(child.name)
+            self.port = urlsplit(published["address"]).port or 0
+        elif child.restarts.streak >= 3:
+            self.port = 0
 
     def _check_crash_loop(self, child: C, code: int | None) -> None:
         """Tell the viewer if the child keeps crashing, and give up once it has reached its limit of short lives."""
@@ -225,17 +222,7 @@ class Supervision(ABC, Generic[C]):
             return bool(children_of(self.agent.pid))
         return any(SHM.glob(f"zrun-{self.folder.job}-*"))
 
-    def _learn_port(self, child: C) -> None:
-        """Note whether the dead coordinator had come up, and keep its port for the restart.
-
-        After three failed starts, any port is allowed, because another program may have taken the old one.
-        """
-        published = read_coordinator(self.folder)
-        if published["pid"] == child.pid:
-            self.came_up.add(child.name)
-            self.port = urlsplit(published["address"]).port or 0
-        elif child.restarts.streak >= 3:
-            self.port = 0
+    # --- the run directory
 
     def _restore_folder(self, now: float) -> None:
         """Create the run directory again after the script has cleared its parent."""
@@ -255,37 +242,6 @@ class Supervision(ABC, Generic[C]):
         """Whether the journal was deleted and no coordinator can restore it. A new one would start the job over."""
         deleted = self._restored or deleted_files.is_missing(self.folder.root)
         return deleted and not self.coordinator.pid and deleted_files.is_missing(self.folder.journal)
-
-    def _over(self, now: float) -> bool:
-        """Whether the supervision ends now. Also notes a failure, and dismisses a coordinator that nobody needs."""
-        if self._history_is_lost() and not self._final():
-            self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
-        # The agent's wrapper has given up, and the job has not become final in the wait that `_died` has set.
-        if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
-            self.failed_program = self.agent.name
-            self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
-        if self.failed:
-            return True
-
-        if self.hurry and not self.agent.pid:  # the viewer already has the verdict
-            self.coordinator.signal(self.ends_coordinator)
-        # Without a death, a pid of 0 only means that the coordinator has yet to be started.
-        return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
-
-    def _start_due(self, now: float) -> None:
-        for child in self.children:
-            if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
-                continue
-            try:
-                self.start_child(child)
-            except OSError as error:
-                if not self._may_be_training():
-                    raise
-                self.log(f"cannot start the {child.name} yet: {error}")
-                child.not_before = now + SHORT_S
-            if child.pid:
-                self.log(f"{child.name} is process {child.pid}")
-                self._write_state()
 
     def _write_state(self) -> None:
         """Write the state file, which viewers and a later supervisor read."""

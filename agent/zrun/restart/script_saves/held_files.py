@@ -1,0 +1,93 @@
+"""Puts back the checkpoints that a Shield (shield.py) has *held*: kept outside the program's folder during a save.
+
+`path` is where the program has a file, and `place` is where zrun holds it. The Shield writes both to the *ledger*, the
+job's log of saves, so that the next attempt can put the file back after a kill.
+
+In a *forced* save, which zrun has asked for, it holds what that save would destroy. In any other call, it holds the
+results of earlier forced saves, the *extra saves*, to hide them from the program's rotation.
+"""
+
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.formats.script_saves import history, kept_files
+from zrun.formats.script_saves.ledger import Entry
+
+HELD: Final = "held"
+"""The ledger's event for a path that is about to be held."""
+RELEASED: Final = "held-released"
+"""The ledger's event for a forced save that has succeeded."""
+_OPERATIONS: Final = ("written", "moved", "removed")
+"""The ledger's events for the program's own file operations."""
+
+
+def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
+    """Put back what a killed attempt was holding. Call on every rank before the script starts.
+
+    `earlier` has the ledger's entries from the earlier attempts.
+    """
+    failed_saves = _undone(earlier)
+    last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == HELD}
+    for entry in last_entry_by_place.values():
+        place = Path(entry["place"])
+        path = Path(entry["path"])
+        was_cut_off = entry["forced"] and _save_of(entry) in failed_saves
+
+        with suppress(FileExistsError, FileNotFoundError):  # another rank is first
+            if os.path.lexists(place) and not os.path.lexists(path):
+                put_back(place, path)
+            elif os.path.lexists(place) and was_cut_off:
+                # `path` is probably the unfinished save. It is kept all the same, because it may be the user's.
+                aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
+                put_back(place, path, aside)
+                say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
+            elif os.path.lexists(place) and not entry["forced"]:
+                # The program has reused the name of a hidden extra save. Leave that save where it is held, because
+                # someone may have added files to it.
+                continue
+            # The file is back, or else a forced save has succeeded and replaced it.
+            remove_place(place)
+
+
+def without_undone(entries: list[Entry]) -> list[Entry]:
+    """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
+    # First drop those of a script's set-up, and then those of failed forced saves.
+    entries = history.without_put_back(entries)
+    undone = _undone(entries)
+    return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in undone]
+
+
+def _undone(entries: list[Entry]) -> set[tuple[int, int]]:
+    """Return the attempt and the step of each forced save that has held files and has not succeeded."""
+    begun = {_save_of(entry) for entry in entries if entry["event"] == HELD and entry["forced"]}
+    return begun - {_save_of(entry) for entry in entries if entry["event"] == RELEASED}
+
+
+def _save_of(entry: Entry) -> tuple[int, int]:
+    return entry["attempt"], entry.get("step", 0)
+
+
+def put_back(place: Path, path: Path, aside: Path | None = None) -> None:
+    """Move the held file from `place` back to `path`.
+
+    Whatever is at `path` now moves to `aside`, or else into the folder of `place`, with which it is deleted later.
+    Raises FileExistsError on every rank but the first to get here.
+    """
+    replaced = place.with_name(f".replaced-{env.get(env.ATTEMPT)}")  # a killed attempt may have left its own
+    # Only one rank can create the folder, and `lstat` raises if another has already put the file back.
+    replaced.mkdir()
+    place.lstat()
+    kept_files.put_back(place, path, [aside or replaced / path.name])
+
+
+def remove_place(place: Path) -> None:
+    """Delete the folder that the Shield has made for `place`, and the run directory's store if that is now empty."""
+    shutil.rmtree(place.parent, ignore_errors=True)
+    if place.parent.parent.name == kept_files.STORE:
+        with suppress(OSError):  # it holds something else
+            place.parent.parent.rmdir()

@@ -1,0 +1,67 @@
+"""The supervisor's files in the run directory: its lock, its children's logs and pids, and what the launch wrote."""
+
+import contextlib
+import fcntl
+import os
+import socket
+from pathlib import Path
+from typing import Final
+
+from zrun.client import slurm_record
+from zrun.client.stored import read_supervisor
+from zrun.core.host import atomic_files, locks, private_files
+from zrun.core.host.procfs import ProcessStat, read_stat
+from zrun.core.run_dir import RunFolder
+from zrun.launch.supervisor import backend
+
+LOCK_S: Final = 3.0
+"""How long to wait for supervisor.lock."""
+
+
+def hold_lock(folder: RunFolder) -> int:
+    """Lock supervisor.lock and return the descriptor. Raises BlockingIOError if another supervisor is running."""
+    handle = os.open(folder.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    locks.lock_within(handle, fcntl.LOCK_EX, folder.root, LOCK_S)  # a command may be probing the lock
+    os.ftruncate(handle, 0)
+    os.write(handle, f"{os.getpid()}\n".encode())
+    return handle
+
+
+def log_path(folder: RunFolder, program: str) -> Path:
+    return folder.root / f"{program}.log"
+
+
+def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
+    """The coordinator and the agent that the last supervisor started, if they still run on this machine."""
+    last = read_supervisor(folder)
+    if last["host"] != socket.gethostname():
+        return {}
+    children = {}
+    for name, child in (("coordinator", last["coordinator"]), ("agent", last["agent"])):
+        if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
+            children[name] = stat
+    return children
+
+
+class LaunchFiles:
+    """Keeps the files that a launch wrote, and writes them again if the run directory is deleted.
+
+    The coordinator restores its own files once the token is back, so the token is written last.
+    """
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._contents: dict[Path, bytes] = {}
+        paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
+        for path in (*paths, slurm_record.locate(folder), backend.backend_path(folder), folder.token):
+            with contextlib.suppress(OSError):  # not every launch writes them all
+                self._contents[path] = path.read_bytes()
+
+    def restore(self) -> None:
+        """Write the missing files again. Raises OSError."""
+        # This raises if the project around the runs directory was deleted too, which must stay deleted.
+        self._folder.root.parent.parent.stat()
+        private_files.make_folder(self._folder.root)
+        for path, data in self._contents.items():
+            if not path.exists():
+                atomic_files.write_bytes(path, data)
