@@ -30,8 +30,8 @@ from zrun.decisions.events import (
 )
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.machine import JobMachine
-from zrun.decisions.job.membership import leases, nodes
-from zrun.decisions.job.membership.nodes import Silence
+from zrun.decisions.job.membership import leases, nodes, silence
+from zrun.decisions.job.membership.silence import Silence
 from zrun.decisions.job.orders import send_desired_states
 from zrun.decisions.job.state import Job
 from zrun.decisions.policy import CURRENT_POLICY
@@ -372,7 +372,7 @@ class Coordinator:
         if node not in assigned or len(assigned) == 1:
             return Silence.LOST
         others = [self.table[name] for name in assigned if name != node and name in self.table]
-        meant = nodes.classify_silence(
+        meant = silence.classify_silence(
             [self.world.now - one.heard + one.report.quiet_s for one in others if not one.silent], self.world.lease_s
         )
         stalled_peer = any(self.world.now - one.renewed < self.world.lease_s for one in others)

@@ -14,7 +14,7 @@ from zrun.decisions.actions import Action, PublishState
 from zrun.decisions.events import Event, NodeHeard
 from zrun.decisions.job import end, orders, start
 from zrun.decisions.job.machine import JobMachine
-from zrun.decisions.job.membership import leases, nodes
+from zrun.decisions.job.membership import leases, nodes, reports, silence
 from zrun.decisions.job.recovery import faults
 
 STORIES = 500
@@ -103,7 +103,7 @@ def without_extensions(monkeypatch: pytest.MonkeyPatch) -> Bugs:
 
 
 def test_replacing_partitioned_nodes_that_still_train_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "classify_silence", lambda _others_s, _lease_s: nodes.Silence.LOST)
+    monkeypatch.setattr(silence, "classify_silence", lambda _others_s, _lease_s: silence.Silence.LOST)
     assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=FAR_SIDE)
 
 
@@ -138,7 +138,7 @@ def test_an_agent_that_keeps_using_an_old_store_address_is_caught() -> None:
 
 
 def test_a_port_that_is_not_sent_to_the_other_nodes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "_record_store_port", lambda _turn, _event: None)
+    monkeypatch.setattr(reports, "_record_store_port", lambda _turn, _event: None)
     assert "does not end" in caught(plot=Plot(CALM, nodes=2))
 
 
@@ -170,7 +170,7 @@ RESTARTS = Plot(ROUGH, ("crash", "crash", "cut", "coordinator"), 14, commands=Fa
 
 
 def test_no_grace_for_agents_after_a_coordinator_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "RECONNECT_S", -LEASE_S)
+    monkeypatch.setattr(silence, "RECONNECT_S", -LEASE_S)
     assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=RESTARTS)
 
 
@@ -182,12 +182,12 @@ def test_taking_the_silence_of_all_after_a_coordinator_restart_for_their_loss_is
 
     def hasty(turn: Any, event: Any) -> None:
         honest(turn, event)
-        nodes.end_reconnect_grace(turn)
+        silence.end_reconnect_grace(turn)
         for node in turn.job.nodes.values():
             node.excused = False
 
-    honest = nodes.handle_coordinator_started
-    monkeypatch.setattr(nodes, "handle_coordinator_started", hasty)
+    honest = silence.handle_coordinator_started
+    monkeypatch.setattr(silence, "handle_coordinator_started", hasty)
     assert "two attempts alive" in caught(without_extensions(monkeypatch), plot=RESTARTS)
 
 

@@ -13,34 +13,29 @@ has mapped are emptied here, on a thread, because that takes seconds.
 """
 
 import asyncio
-import os
 from collections import deque
 from collections.abc import Callable, Collection
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from zrun.agent.attempt import Attempt
 from zrun.agent.decisions.events import HostMemoryChanged
 from zrun.agent.decisions.memory_budget import Limits, MemoryBudget, Reading, Use
 from zrun.agent.decisions.state import NodeState
+from zrun.agent.host import snapshot_files
+from zrun.agent.host.allocation import AllocationMeter
 from zrun.agent.host.usage import ZrunMemory
-from zrun.agent.host.vitals import SHM
-from zrun.core.host.memory import Memory, private_memory, read_memory, slurm_allocation
-from zrun.core.host.procfs import descendants
+from zrun.core.host.memory import private_memory, read_memory
 from zrun.core.ipc.heartbeat import Phase, RankMemory
-from zrun.core.ipc.snapshots import allocated_bytes, free_unless_mapped, list_snapshot_files, parse_link
 from zrun.wire.report import Doing, HeldMemory
 
 READ_S: Final = 0.25
+"""How often `poll` checks whether the limits need an update."""
 _UPDATE_S: Final = 1.0
 """While the ranks run, the uses are measured and the limits decided this often."""
 _MOVED_BYTES: Final = 64 << 20
 """A change of the free memory by this much brings that update forward."""
 _RECENT_S: Final = 10.0
 """An OOM kill is seen seconds late, when zrun may have given up what it held."""
-_LIST_S: Final = 1.0
-"""Listing the job's processes reads a file for each of their threads."""
 _STANDBY_BYTES: Final = 256 << 20
 """What a standby is expected to use, until a larger one has been measured."""
 _USES_IN_RANKS: Final = {RankMemory.SNAPSHOTS: Use.SNAPSHOTS, RankMemory.STAGING: Use.STAGING}
@@ -70,18 +65,15 @@ class HostMemory:
         self._recent = deque([self._held], int(_RECENT_S / READ_S))
         """The values of `_held` in the last _RECENT_S, for the report of an OOM kill."""
 
-        self._given_up: dict[Use, str] = {}
+        self._announced_reasons: dict[Use, str] = {}
         """The reason for each use that was given up and has not come back."""
         self._standby_bytes = _STANDBY_BYTES
         self._own_ranks: Collection[int] = ()
         self._added_ranks: list[int] = []
         """The ranks that the script has started. Their snapshots count as this node's own between attempts too."""
 
-        self._allocation = slurm_allocation()
-        """The bytes of memory that Slurm has granted, or 0."""
-        self._processes: list[int] = []
-        """The pids of the agent and its descendants, as of `_listed_at`."""
-        self._read_at = self._listed_at = self._updated_at = float("-inf")
+        self._allocation = AllocationMeter()
+        self._read_at = self._updated_at = float("-inf")
         self._free_bytes = 0
         """The node's free bytes at the last update."""
         self._freeing: asyncio.Task[None] | None = None
@@ -94,7 +86,7 @@ class HostMemory:
 
     def report(self) -> HeldMemory:
         held = self._held
-        given_up = {use.value: why for use, why in self._given_up.items()}
+        given_up = {use.value: why for use, why in self._announced_reasons.items()}
         return HeldMemory(held[Use.SNAPSHOTS], held[Use.STAGING], held[Use.STANDBYS], held[Use.MIRRORS], given_up)
 
     def held_lately(self) -> dict[str, int]:
@@ -127,11 +119,7 @@ class HostMemory:
             self._recent.append(self._held)
 
         if attempt is not None:
-            # `wanted` means that the memory is wanted back, so the ranks must free it.
-            for part, use in _USES_IN_RANKS.items():
-                attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
-            # The script's own save may gather the whole state on this node. Tell the ranks how much room it has.
-            attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
+            self._pass_limits_to_ranks(attempt)
 
         standbys_need = self._standby_bytes * max(1, len(state.record.workers))
         return HostMemoryChanged(
@@ -139,6 +127,13 @@ class HostMemory:
             standbys_given_up=Use.STANDBYS in self._limits.given_up and bool(standbys),
             freeing=self._freeing is not None and not self._freeing.done(),
         )
+
+    def _pass_limits_to_ranks(self, attempt: Attempt) -> None:
+        # `wanted` means that the memory is wanted back, so the ranks must free it.
+        for part, use in _USES_IN_RANKS.items():
+            attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
+        # The script's own save may gather the whole state on this node. Tell the ranks how much room it has.
+        attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
 
     def _watch_setup(self, state: NodeState) -> None:
         """Record the ranks' memory before their first step, for which a restart will need room again."""
@@ -155,46 +150,45 @@ class HostMemory:
 
     def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
         """Measure each use, get new limits from the budget, and start to empty the files that it gives up."""
-        # The shim holds all snapshot files open. Those of other nodes' ranks are the mirrors.
-        files: dict[Use, list[str]] = {Use.SNAPSHOTS: [], Use.MIRRORS: []}
-        for rank, paths in list_snapshot_files(f"/proc/{shim_pid}/fd" if shim_pid else "").items():
-            files[Use.SNAPSHOTS if rank in self._own_ranks else Use.MIRRORS] += paths.values()
+        files = snapshot_files.list_by_use(shim_pid, self._own_ranks)
+        reading = self._measure(state, files, standbys, now)
+        limits = self._limits = self._budget.decide(reading, now)
+
+        # The uses are ordered from the most valuable to the least, so this empties the mirrors before the snapshots.
+        unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
+        if unwanted and (self._freeing is None or self._freeing.done()):
+            self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(snapshot_files.free, unwanted))
+
+    def _measure(self, state: NodeState, files: dict[Use, list[str]], standbys: Collection[int], now: float) -> Reading:
+        """Record what each use holds, and return that with all else that the budget needs to know."""
         heartbeats = [worker.heartbeat for worker in state.record.living if worker.heartbeat is not None]
         ranks_bytes = _private_memory_of_ranks(state)
-
-        def measure() -> dict[Use, int]:
-            return {use: sum(map(allocated_bytes, paths)) for use, paths in files.items()}
-
-        # A file may grow or shrink while the free memory is read, and those bytes would count as neither free nor held.
-        # So measure the files before and after, and take the larger size.
-        before = measure()
-        memory = read_memory()
-        after = measure()
+        held_in_files, memory = snapshot_files.measure(files)
         self._updated_at = now
         self._free_bytes = memory.free
 
         standby_sizes = [private_memory(pid) or 0 for pid in standbys]
         self._standby_bytes = max([self._standby_bytes, *standby_sizes])  # some may still be importing
-        held = self._held = {use: max(before[use], after[use]) for use in files} | {
+        held = self._held = held_in_files | {
             Use.STAGING: sum(heartbeat.staged_bytes for heartbeat in heartbeats),
             Use.STANDBYS: sum(standby_sizes),
         }
         file_bytes = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
-        self.zruns = ZrunMemory(sum(held.values()), file_bytes if _are_in_shm(files) else 0)
+        self.zruns = ZrunMemory(sum(held.values()), file_bytes if snapshot_files.are_in_shm(files) else 0)
 
         plan = state.record.plan
         # Siblings are other nodes of the job that run on this host, and so share its memory.
         nodes = 1 + len(plan.siblings()) if plan is not None else 1
-        if 0 < self._allocation < memory.limit:
+        if 0 < self._allocation.granted_bytes < memory.limit:
             # Slurm has granted less than any cgroup enforces. `min` picks the reading with less free memory.
-            memory = min(memory, self._read_allocation(file_bytes, nodes, now))
+            memory = min(memory, self._allocation.read(file_bytes, nodes, now))
 
         if ranks_bytes is not None:
             # The staging copy is in the ranks' processes, but it is zrun's.
             ranks_bytes = max(0, ranks_bytes - held[Use.STAGING])
         one_snapshot_bytes = sum(heartbeat.memory_bytes for heartbeat in heartbeats)
         script_save_bytes = max((heartbeat.state_bytes for heartbeat in heartbeats), default=0)
-        reading = Reading(
+        return Reading(
             free=memory.free,
             limit=memory.limit,
             held=held,
@@ -203,35 +197,17 @@ class HostMemory:
             state=script_save_bytes,
             nodes=nodes,
         )
-        limits = self._limits = self._budget.decide(reading, now)
-
-        # The uses are ordered from the most valuable to the least, so this empties the mirrors before the snapshots.
-        unwanted = [path for use in reversed(limits.given_up) for path in files.get(use, ())]
-        if unwanted and (self._freeing is None or self._freeing.done()):
-            self._freeing = asyncio.get_running_loop().create_task(asyncio.to_thread(_free, unwanted))
-
-    def _read_allocation(self, file_bytes: int, nodes: int, now: float) -> Memory:
-        """Estimate what is left of a Slurm allocation that no cgroup enforces.
-
-        Pages that forked processes share count once for each of them, as in Slurm's own accounting. Each of the host's
-        `nodes` is taken to use as much as this one.
-        """
-        if now >= self._listed_at + _LIST_S:
-            self._listed_at = now
-            self._processes = [os.getpid(), *descendants(os.getpid())]
-        used = file_bytes + sum(private_memory(pid) or 0 for pid in self._processes)
-        return Memory(max(0, self._allocation - nodes * used), self._allocation)
 
     def _announce(self, node: str) -> None:
         """Warn once of each use that is given up."""
         limits = self._limits
         for use in reversed(Use):
-            if use in limits.given_up and use not in self._given_up:
-                self._given_up[use] = limits.why
+            if use in limits.given_up and use not in self._announced_reasons:
+                self._announced_reasons[use] = limits.why
                 self._warn(f"{limits.why}: {node} gives up {_CONSEQUENCES[use]}")
             elif use not in limits.given_up and self._held[use] > limits.negligible:
                 # The use has come back, so giving it up again deserves a new warning.
-                self._given_up.pop(use, None)
+                self._announced_reasons.pop(use, None)
 
 
 def _private_memory_of_ranks(state: NodeState) -> int | None:
@@ -240,21 +216,3 @@ def _private_memory_of_ranks(state: NodeState) -> int | None:
         return None
     sizes = [private_memory(worker.pid) if worker.alive else None for worker in state.record.workers.values()]
     return None if None in sizes else sum(size or 0 for size in sizes)
-
-
-def _are_in_shm(files: dict[Use, list[str]]) -> bool:
-    """Whether the snapshots' files are in /dev/shm, as on a system without memfd."""
-    with suppress(OSError):
-        # All files are of one kind, so the first one decides.
-        for path in files[Use.SNAPSHOTS][:1] + files[Use.MIRRORS][:1]:
-            return Path(path).readlink().is_relative_to(SHM)
-    return False
-
-
-def _free(paths: Collection[str]) -> None:
-    """Empty the snapshot files at these paths, which are links in the shim's /proc/PID/fd."""
-    for path in paths:
-        with suppress(OSError):
-            # Check that this is still a snapshot file: the shim may have died meanwhile, and its pid been reused.
-            if parse_link(str(Path(path).readlink())):
-                free_unless_mapped(path)

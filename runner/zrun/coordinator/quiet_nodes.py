@@ -23,7 +23,7 @@ from zrun.coordinator.nodes.leases import review_leases
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import NodeGone, NodeSilent
 from zrun.decisions.job.membership.leases import ABSENT
-from zrun.decisions.job.membership.nodes import Silence, classify_silence
+from zrun.decisions.job.membership.silence import Silence, classify_silence
 
 IDLE_TIMEOUT_S: Final = 60.0
 """Close a connection after this long without a report; a power loss leaves it open."""

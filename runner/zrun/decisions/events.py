@@ -120,7 +120,7 @@ class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
     node: str
     boot: str
     together: bool = False
-    """All other nodes of the attempt are silent too; see job/membership/nodes.py."""
+    """All other nodes of the attempt are silent too; see job/membership/silence.py."""
     is_closed: bool = False
     """Its connection has been closed, which a machine without power does not do."""
 

@@ -1,13 +1,12 @@
 """The shim: the parent of all of a job's processes on a node, which kills them if the agent dies.
 
 It executes the agent's requests (see messages.py) and reports every exit at once. It acts on its own only if the agent
-is gone or stalled (see lease.py). Standard library only; run as `python -m zrun.agent.shim.main`.
+is gone or stalled (agent_link.py). Standard library only; run as `python -m zrun.agent.shim.main`.
 """
 
 import argparse
 import contextlib
 import ctypes
-import fcntl
 import json
 import os
 import selectors
@@ -15,15 +14,14 @@ import signal
 import socket
 import subprocess
 import sys
-import termios
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from zrun.agent.shim.agent_link import AgentLink
 from zrun.agent.shim.child_watch import ChildWatch
 from zrun.agent.shim.console_link import ConsoleLink
-from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
     SNAPSHOT_WRITER,
@@ -31,7 +29,6 @@ from zrun.agent.shim.messages import (
     AdmitRequest,
     CleanupResult,
     Command,
-    LeaseState,
     RelayRequest,
     ShimMessage,
     ShimRequest,
@@ -51,22 +48,11 @@ from zrun.core.ipc.events import admission_path
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
 from zrun.formats.logs.process_log import log_line
 
-if TYPE_CHECKING:
-    from zrun.agent.shim.renewal import LeaseRenewer
-
 PR_SET_CHILD_SUBREAPER: Final = 36
 POLL_S: Final = 0.25
 QUICK_S: Final = 0.02
 SCAN_INTERVAL_S: Final = 2.0
 """Interval between scans for the job's resources, which can be attributed only while their owners live."""
-KEEPALIVE_S: Final = 1.0
-SEND_TIMEOUT_S: Final = 1.0
-"""An agent that leaves the socket buffer full for this long counts as gone."""
-UNREAD_BYTES: Final = 4096
-"""Keepalives stop at this backlog, to leave room for rank exits while the agent is stalled."""
-OUTLIVE_S: Final = 600.0
-"""How long the snapshots are kept for a stalled agent after its ranks were killed."""
-LARGEST_LINE: Final = 16 << 20
 
 
 class MemoryFiles:
@@ -94,23 +80,11 @@ class Shim:
     agent's requests, reports exits, and checks that the agent is alive. However the loop ends, all of the job's
     processes are killed before the shim exits.
 
-    `control` is the socket for requests and messages, and `beats` the pipe for the agent's keepalives. If the agent
-    closes either one, it is gone: the shim kills everything, and exits. If it only stalls:
-
-    1. The shim waits until the agent has been silent for `_lease_s`, or until the node's lease with the coordinator
-       runs out. Meanwhile, `_renewer` tries to renew that lease in the agent's place.
-    2. It sends "ending", and kills the ranks.
-    3. If the agent has asked for it, the shim stays for up to OUTLIVE_S to keep the ranks' snapshots, and starts no
-       rank. Otherwise it exits.
-    4. An agent that recovers reads "ending", and acknowledges it with a "lease" request. Ranks may then start again.
-
-    ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them, and OutputRelay copies the
-    ranks' output.
+    AgentLink talks to the agent, ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them,
+    and OutputRelay copies the ranks' output.
     """
 
     def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
-        self._control = control
-        self._keepalives = beats
         self._job = job
         self._boot = boot
         self._lock_path = lock
@@ -128,30 +102,17 @@ class Shim:
         self._storage = StorageThread()
         self._memory = MemoryFiles()
 
-        self._buffer = b""
-        """The start of a request whose line has not arrived in full."""
         self._clock = StallTolerantClock(time.monotonic())
-        self._last_message_at = self._scanned_at = 0.0
-        self._keepalive_sent_at = time.monotonic()
-        self._lease_s = MAX_PAUSE_S
-        self._renewer: LeaseRenewer | None = None
-        """None if the attempt has no lease with the coordinator."""
-        self._agent_gone = ""
-        """Why the agent counts as gone, or "" while it does not."""
+        self._agent = AgentLink(control, beats, job, boot, clock=self._clock)
+        self._scanned_at = 0.0
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
-        self._outlives_ranks = False
-        """Whether to stay and keep the snapshots after killing a stalled agent's ranks. A "lease" request sets it."""
-        self._awaits_acknowledgement = False
-        """The ranks were killed because the agent stalled, and the agent has not acknowledged that yet."""
         self._quit = False
 
     def run(self, *, grouped: bool) -> int:
         """Run until the agent quits or is lost, then clean up. With `grouped`, use a cgroup if possible."""
-        self._control.settimeout(SEND_TIMEOUT_S)
-        self._selector.register(self._control, selectors.EVENT_READ)
-        self._selector.register(self._keepalives, selectors.EVENT_READ)
-        self._send({"said": "hello", "pid": os.getpid()})
+        self._agent.register(self._selector)
+        self._agent.send({"said": "hello", "pid": os.getpid()})
 
         lock = ShimLock(self._lock_path)
         if not self._acquire(lock):
@@ -159,22 +120,22 @@ class Shim:
         own_stat = procfs.read_stat(os.getpid())
         assert own_stat is not None
         process_tree = self._process_tree = ProcessTree(
-            self._job, self._boot, self._shm, lock, own_stat.proc, self._send_keepalive
+            self._job, self._boot, self._shm, lock, own_stat.proc, self._agent.send_keepalive
         )
 
         try:
-            self._standbys = Standbys(self._selector, self._send, process_tree)
+            self._standbys = Standbys(self._selector, self._agent.send, process_tree)
             cleanup = process_tree.kill_all(self._watch)  # what an earlier shim has left
             # `begin` starts to track this shim's processes, and returns how it does that, such as "cgroup".
-            self._send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
+            self._agent.send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
             while not self._over:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
-            if self._agent_gone:
-                self._report_kill(self._agent_gone, self._stalled_s)
+            if self._agent.why_gone:
+                self._report_kill(self._agent.why_gone, self._stalled_s)
             if self._standbys is not None:
                 self._standbys.drop()
-            self._send({"said": "over", **self._kill_all()})
+            self._agent.send({"said": "over", **self._kill_all()})
             process_tree.close()
             self._memory.close()
             self._output.close()
@@ -182,14 +143,14 @@ class Shim:
 
     @property
     def _over(self) -> bool:
-        return self._quit or bool(self._agent_gone)
+        return self._quit or bool(self._agent.why_gone)
 
     def _acquire(self, lock: ShimLock) -> bool:
         """Wait for a previous shim to release the lock. Return False if the agent goes away first."""
         waiter = LockWaiter(lock)
         while not lock.take():
             if holder := waiter.poll(self._clock.time):
-                self._send({"said": "waiting", "lock": str(self._lock_path), "holder": holder})
+                self._agent.send({"said": "waiting", "lock": str(self._lock_path), "holder": holder})
             self._poll(quick=True)
             if self._over:
                 return False
@@ -197,14 +158,15 @@ class Shim:
 
     def _poll(self, *, quick: bool = False) -> None:
         """Run one turn of the main loop. With `quick`, wait only briefly for something to happen."""
-        quick = quick or (self._renewer is not None and self._renewer.active)
+        quick = quick or self._agent.is_renewing
         ready = self._selector.select(QUICK_S if quick or self._watch.polling else POLL_S)
         self._watch.woken_unix = time.time()  # the exits that this turn finds are reported with this time
         for key, _ in ready:
-            if key.fileobj is self._control:
-                self._read_control()
-            elif key.fileobj == self._keepalives:
-                self._read_keepalives()
+            if key.fileobj is self._agent.control:
+                for line in self._agent.read_requests():
+                    self._handle(json.loads(line))
+            elif key.fileobj == self._agent.keepalives:
+                self._agent.read_keepalives()
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
 
@@ -214,51 +176,35 @@ class Shim:
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
         self._check_agent()
-        if self._unread_bytes() < UNREAD_BYTES:
-            self._send_keepalive()
+        if not self._agent.is_backlogged():
+            self._agent.send_keepalive()
         self._scan()
         if why := self._output.take_loss():
-            self._send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
+            self._agent.send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
 
     def _check_agent(self) -> None:
         """Kill the ranks if the agent has stalled for longer than the lease allows."""
-        if self._awaits_acknowledgement:
-            if self._clock.time >= self._last_message_at + OUTLIVE_S:
-                self._agent_gone = self._agent_gone or "the agent is still unresponsive"
-            return
-
-        # `exceeded_s` is the length of whichever lease has run out, or 0 while both hold.
-        exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
-        if self._clock.time >= self._last_message_at + self._lease_s:
-            exceeded_s = self._lease_s
-        if not exceeded_s or self._agent_gone:
+        exceeded_s = self._agent.check_stall()
+        if not exceeded_s:
             return
 
         why = f"the agent was unresponsive for {exceeded_s:g} s"
-        if self._outlives_ranks and self._process_tree is not None:
-            self._awaits_acknowledgement = True
-            self._renewer = None
+        if self._agent.outlives_ranks and self._process_tree is not None:
+            # Stay to keep the ranks' snapshots, in case the agent recovers.
+            self._agent.await_acknowledgement()
             self._report_kill(why, exceeded_s)
             self._kill_all()
         else:
-            self._agent_gone = why
+            # This ends the loop, and `run` then kills everything.
+            self._agent.why_gone = why
             self._stalled_s = exceeded_s
 
-    def _update_lease(self, state: LeaseState | None) -> None:
-        if state is None:
-            self._renewer = None
-            return
-        from zrun.agent.shim.renewal import LeaseRenewer
-
-        self._renewer = self._renewer or LeaseRenewer(self._job, self._boot, state)
-        self._renewer.update(state)
-
-    def _unread_bytes(self) -> int:
-        """Return how much of the socket's buffer is in use, or 0 in a sandbox that does not tell."""
-        try:
-            return int.from_bytes(fcntl.ioctl(self._control, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-        except OSError:
-            return 0
+    def _report_kill(self, why: str, stalled_s: float) -> None:
+        """Log and send the reason for killing the job, so that a recovering agent reads it before the exits."""
+        with contextlib.suppress(OSError):  # a full disk must not prevent cleanup
+            text = log_line("keeper", "warning", "killing all processes", {"job": self._job, "why": why})
+            self._storage.post(lambda: os.write(2, f"{text}\n".encode()))
+        self._agent.send({"said": "ending", "why": why, "stood_s": stalled_s, "at": time.time()})
 
     def _scan(self) -> None:
         """Periodically record the job's processes and resources, so that they can be cleaned up later."""
@@ -268,44 +214,14 @@ class Shim:
         self._process_tree.scan()
         # A process that had survived SIGKILL has exited at last, so its resources can be removed now.
         if self._process_tree.stuck and self._process_tree.freed():
-            self._send({"said": "freed", **self._kill_all()})
+            self._agent.send({"said": "freed", **self._kill_all()})
 
-    def _send_keepalive(self) -> None:
-        """Send a keepalive if due, so that the agent can detect a stuck shim."""
-        if time.monotonic() >= self._keepalive_sent_at + KEEPALIVE_S:
-            self._keepalive_sent_at = time.monotonic()
-            self._send({"said": "alive"})
-
-    def _report_kill(self, why: str, stalled_s: float) -> None:
-        """Log and send the reason for killing the job, so that a recovering agent reads it before the exits."""
-        with contextlib.suppress(OSError):  # a full disk must not prevent cleanup
-            text = log_line("keeper", "warning", "killing all processes", {"job": self._job, "why": why})
-            self._storage.post(lambda: os.write(2, f"{text}\n".encode()))
-        self._send({"said": "ending", "why": why, "stood_s": stalled_s, "at": time.time()})
-
-    def _read_control(self) -> None:
-        try:
-            data = self._control.recv(1 << 16)
-        except OSError:
-            data = b""
-        if not data or len(self._buffer) > LARGEST_LINE:
-            self._agent_gone = "the agent is gone"
-            return
-        self._last_message_at = self._clock.time
-        self._buffer += data
-        *lines, self._buffer = self._buffer.split(b"\n")
-        for line in lines:
-            self._handle(json.loads(line))
-
-    def _read_keepalives(self) -> None:
-        if not os.read(self._keepalives, 4096):
-            self._agent_gone = "the agent is gone"
-        self._last_message_at = self._clock.time
+    # The agent's requests
 
     def _handle(self, request: ShimRequest) -> None:
         match request["do"]:
-            case "spawn" | "activate" | "admit" if self._awaits_acknowledgement:
-                pass  # it belongs to the attempt that was killed
+            case "spawn" | "activate" | "admit" if self._agent.awaits_acknowledgement:
+                pass  # it belongs to the attempt that was killed while the agent stalled
             case "spawn":
                 self._spawn(request)
             case "standby" if self._standbys is not None:
@@ -331,16 +247,12 @@ class Shim:
                 assert self._process_tree is not None
                 # Strays are processes that the ranks have left running. They get a few seconds to end by themselves.
                 strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
-                self._send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
+                self._agent.send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
 
             case "lease":
-                self._lease_s = float(request["lease_s"])
-                self._outlives_ranks = request.get("outlive", False)
-                if self._awaits_acknowledgement:  # the agent acknowledges the kill, so the lease of those ranks is void
-                    self._renewer = None
-                self._awaits_acknowledgement = False
+                self._agent.set_lease(float(request["lease_s"]), outlives_ranks=request.get("outlive", False))
             case "lease-state":
-                self._update_lease(request["state"])
+                self._agent.update_lease(request["state"])
             case "quit":
                 self._quit = True
 
@@ -352,7 +264,7 @@ class Shim:
 
     def _report_no_relay(self, error: OSError) -> None:
         problem = f"the ranks' output goes only to their logs, because no pipe or terminal can be created ({error})"
-        self._send({"said": "output-problem", "problem": problem})
+        self._agent.send({"said": "output-problem", "problem": problem})
 
     def _admit(self, request: AdmitRequest) -> None:
         """Watch a rank that the script has started, and create the file for which it waits before it goes on."""
@@ -374,7 +286,7 @@ class Shim:
                 self._memory.make([rank])
             admission_path(folder, pid).touch()
         except OSError as error:
-            self._send({"said": "output-problem", "problem": f"rank {rank} cannot be added ({error})"})
+            self._agent.send({"said": "output-problem", "problem": f"rank {rank} cannot be added ({error})"})
             if request["runs_script"]:  # it would wait for ever
                 self._watch.signal([rank], signal.SIGKILL)
 
@@ -404,12 +316,12 @@ class Shim:
             outlasts_sigterm = bool(ranks) or name == SNAPSHOT_WRITER
             child = Spawned(request, stdin, prepare=enter_with_sigterm_blocked if outlasts_sigterm else enter)
         except OSError as error:
-            self._send(_not_spawned(name, request["id"], error))
+            self._agent.send(_not_spawned(name, request["id"], error))
             return
 
         self._spawned[child.pid] = child
         self._watch.add(child.pid, name, request["id"], request.get("ranks"))
-        self._send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
+        self._agent.send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
 
     def _register_tmpdir(self, request: Command) -> None:
         """Have the command's TMPDIR searched for leftovers too."""
@@ -422,9 +334,11 @@ class Shim:
             self._memory.make(int(rank) for rank in request["ranks"])
             standbys.activate(request, self._watch.add_rank)
         except (NotReadyError, OSError) as error:
-            self._send({"said": "not-activated", "id": request["id"], "error": str(error)})
+            self._agent.send({"said": "not-activated", "id": request["id"], "error": str(error)})
         else:
-            self._send({"said": "activated", "id": request["id"]})
+            self._agent.send({"said": "activated", "id": request["id"]})
+
+    # Kills and exits
 
     def _kill_all(self) -> CleanupResult:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
@@ -432,7 +346,7 @@ class Shim:
         cleanup = self._process_tree.kill_all(self._watch)
         self._output.close_streams()
         # No message was read during the kill, so that time must not count as the agent's silence.
-        self._last_message_at = self._clock.time
+        self._agent.reset_silence()
         return cleanup
 
     def _reaped(self, pid: int) -> None:
@@ -446,13 +360,7 @@ class Shim:
             error = self._spawned.pop(message["pid"]).close()
             if error is not None:  # the child exited before it could execute its program
                 message = _not_spawned(message["name"], message["id"], error)
-        self._send(message)
-
-    def _send(self, message: ShimMessage) -> None:
-        try:
-            self._control.sendall((json.dumps(message) + "\n").encode())
-        except OSError:
-            self._agent_gone = self._agent_gone or "the agent is gone"
+        self._agent.send(message)
 
 
 def _not_spawned(name: str, spawn: int, error: OSError) -> SpawnFailed:

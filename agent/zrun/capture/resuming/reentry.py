@@ -31,7 +31,7 @@ from zrun.capture.resuming.changed_files import ChangedFiles
 from zrun.capture.resuming.files import PrologueFiles
 from zrun.capture.resuming.loaded_state import LoadedState
 from zrun.capture.resuming.resume import LoopResume
-from zrun.capture.resuming.skipping import Skipper, StepLoopSkipper
+from zrun.capture.resuming.skipping import Skipper, StepLoopSkipper, check_headers
 from zrun.capture.saving.captured_loop import CapturedLoop
 from zrun.capture.saving.logs import Logs
 from zrun.capture.saving.loop_state import scope_of_loaders
@@ -313,10 +313,10 @@ class Reentry:
         host.passes.before_read = None
         host.passes.end_serving()
 
-        # 2. Restore the variables' values, and then move the iterators among them to their saved positions.
+        # 2. Restore the variables' values, and then the positions of the iterators among them.
         self._restore_variables(frame)
         restorer = loaded.restore_variables(self._scopes(frame), moves_iterators=True)
-        self._check_headers(restorer)
+        check_headers(self._skippers.values(), restorer)
         loaded.restore_idle_loaders(restorer)  # those that were between two epochs
         # Moving an iterator reads batches, which runs the script's code and may have changed variables again.
         loaded.restore_variables(self._scopes(frame), moves_iterators=True)
@@ -338,21 +338,6 @@ class Reentry:
         host.resumed(frame, feeders, is_exact=is_exact)
         # The calls above may have drawn random numbers, so the random generators are restored last.
         rng.apply(loaded.generators)
-
-    def _check_headers(self, restorer: GraphRestorer) -> None:
-        """Raise RefusalError if an iterator in a loop's header has not been restored.
-
-        A running loop keeps the iterator that its header gave it. Assigning a new one to a variable does not help it.
-        """
-        layers = [(level, layer) for level, skipper in self._skippers.items() for layer in skipper.layers]
-        for level, layer in layers:
-            # `misplaced` has the variable's path for each built-in iterator that is not at its saved position.
-            if (path := restorer.pairing.misplaced.get(id(layer))) is not None:
-                raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
-            # An outer loop's iterator with a state of its own is saved only if a variable refers to it.
-            if level < self._level and header_layers.keeps_state(layer, is_saved=restorer.pairing.has_paired(layer)):
-                place = self._nest.levels[level].place
-                raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")
 
     def _tolerable_differences(self) -> dict[Part, str]:
         """Return how the data order and the random generators differ. The resume may go on in spite of those."""

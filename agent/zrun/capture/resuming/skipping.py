@@ -11,7 +11,7 @@ In `for i, batch in enumerate(tqdm(loader))`, saved when `i` was 40:
 """
 
 import sys
-from collections.abc import Sized
+from collections.abc import Iterable, Sized
 from types import FrameType
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from zrun.capture.script.loop_pass import LoopPass
 from zrun.capture.script.nest import Level
 from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders, trace_feeders
+from zrun.capture.variables.restoring.restorer import GraphRestorer
 
 _SPARE_PASSES: Final = 1000
 _PASSES_PER_STEP: Final = 256
@@ -177,3 +178,20 @@ class StepLoopSkipper(Skipper):
     def skip(self, frame: FrameType, saved_step: int, /) -> None:
         super().skip(frame, saved_step)
         self.trace_header(frame)
+
+
+def check_headers(skippers: Iterable[Skipper], restorer: GraphRestorer) -> None:
+    """Raise RefusalError if an iterator in a loop's header has not been restored.
+
+    A running loop keeps the iterator that its header gave it. Assigning a new one to a variable does not help it.
+    """
+    layers = [(skipper, layer) for skipper in skippers for layer in skipper.layers]
+    for skipper, layer in layers:
+        # `misplaced` has the variable's path for each built-in iterator that is not at its saved position.
+        if (path := restorer.pairing.misplaced.get(id(layer))) is not None:
+            raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
+        # An outer loop's iterator with a state of its own is saved only if a variable refers to it.
+        is_outer_loop = not isinstance(skipper, StepLoopSkipper)
+        if is_outer_loop and header_layers.keeps_state(layer, is_saved=restorer.pairing.has_paired(layer)):
+            place = skipper.level.place
+            raise RefusalError(f"the loop at {place} has an iterator with state; assign that to a variable first")

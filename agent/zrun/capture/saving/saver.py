@@ -27,17 +27,16 @@ from zrun.watch.steps.training import training_of
 
 
 class LoopSaver(Saver, DiskPolicy):
-    """Decides when the StateSaver, `_saver`, writes a snapshot or a checkpoint. Each step, on every rank:
+    """Decides when the StateSaver writes a snapshot or a checkpoint. Each step, on every rank:
 
     1. Capture asks `is_due` when the step is counted. If no save is due, it leaves out 2.
     2. Capture traces to the safe point, and calls `arrive`.
     3. Training ends the step with the overrides of Saver: `snapshot`, `save_requested` if a save was requested, and
-       `save`. In a stop, it trains another step and calls `save` again for as long as `delays_stop` is true.
+       `save`.
     4. Capture calls `depart`.
 
     A rank *refuses* its state if zrun cannot save the loop's variables faithfully. All ranks then raise RefusalError,
-    which `guard` catches. `tracker` counts the script's own saves.
-    `on_first_state` is called when the first state has been taken.
+    which `guard` catches.
     """
 
     saves_state = True
@@ -45,13 +44,15 @@ class LoopSaver(Saver, DiskPolicy):
     def __init__(self, rank: RankContext, tracker: Tracker, state: LoopState, guard: Guard) -> None:
         self.guard = guard
         self.on_first_state: Callable[[], object] | None = None
+        """Called once, when the loop's variables have been taken for the first snapshot or checkpoint."""
 
         self._rank = rank
-        self._state = state
+        self._loop_state = state
         self._verifier = verifier_of(rank)
         self._training = training_of(rank)
         self._sequence = rank.part(StateSequence)
-        self._saver = self._sequence.saver
+        """The job's series of saved states. Its `cache` manages the disk space for their checkpoints."""
+        self._state_saver = self._sequence.saver
         self._ranks = self._sequence.open()
 
         self._training_id = ""
@@ -73,14 +74,14 @@ class LoopSaver(Saver, DiskPolicy):
         self._started_at = time.monotonic()
         self._start_step = self._training.step
         sequence.cache.training_begins(components, sequence.settings.keep_last)
-        self._saver.start_snapshots(None)
-        self._saver.policy = self
-        # The job has one sequence of states. No other training may now resume from it or save into it.
+        self._state_saver.start_snapshots(restored=None)
+        self._state_saver.policy = self
+        # No other training of this job may now resume from the sequence, or save into it.
         sequence.newest = None
         sequence.use = Use.TAKEN
 
         # Each snapshot digests the script's large data. Wait until the time budget covers the slowest rank's cost.
-        (cost_s,) = self._ranks.largest([self._state.history.large.cost_s])
+        (cost_s,) = self._ranks.largest([self._loop_state.history.large.cost_s])
         wait_s = cadence.time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._snapshot_delay = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
@@ -104,8 +105,8 @@ class LoopSaver(Saver, DiskPolicy):
             has_saved = self._script_saves.look()
             self._owes_snapshot |= has_saved and self._snapshot_delay is None
 
-        is_wanted = self._saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
-        return is_wanted or (self._snapshot_delay is None and self._saver.snapshot_is_due())
+        is_wanted = self._state_saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
+        return is_wanted or (self._snapshot_delay is None and self._state_saver.snapshot_is_due())
 
     def _precedes_failure(self) -> bool:
         """Return whether this is one of the last two steps before an earlier attempt's exception, which may recur.
@@ -124,18 +125,18 @@ class LoopSaver(Saver, DiskPolicy):
             "attempt": self._rank.attempt,
             "step": self._training.step,
             # `marks` has the position of each nested loop. With `step_s`, a resume weighs the cost of repeating steps.
-            "position": {"outermost": self._state.marks[:1], "step_s": step_s},
+            "position": {"outermost": self._loop_state.marks[:1], "step_s": step_s},
         }
 
     def depart(self) -> None:
         """Call after the step has ended."""
         self._has_arrived = False
-        self._saver.begin_step()
-        self._state.leave()
+        self._state_saver.begin_step()
+        self._loop_state.leave()
 
     def agree_on_refusal(self) -> None:
         """Raise RefusalError on every rank if any has refused its state. Collective."""
-        refusal = self._state.refusal
+        refusal = self._loop_state.refusal
         if reasons := self._ranks.problems(None if refusal is None else refusal.reason):
             raise RefusalError(next(iter(reasons.values())))
 
@@ -146,16 +147,16 @@ class LoopSaver(Saver, DiskPolicy):
         if not self._has_arrived or self._training.stop_step is not None:
             return
         if self._snapshot_delay is None:
-            self._saver.snapshot(last=last)
+            self._state_saver.snapshot(last=last)
         if self._owes_snapshot:
             self._owes_snapshot = False
-            self._saver.snapshot_now(last=False)
+            self._state_saver.snapshot_now(last=False)
         if self._precedes_failure():
-            self._saver.snapshot_now(last=True)  # with `last`, the time budget does not apply
-            self._saver.save_for_retry()
+            self._state_saver.snapshot_now(last=True)  # with `last`, the time budget does not apply
+            self._state_saver.save_for_retry()
 
         self.agree_on_refusal()
-        if self._state.was_taken:
+        if self._loop_state.was_taken:
             self._note_first_state()
             # Record the next few steps, so that a resume from this state can compare its own with them.
             self._verifier.record_steps(after_checkpoint=self._precedes_failure())
@@ -169,24 +170,33 @@ class LoopSaver(Saver, DiskPolicy):
         self._sequence.cache.requested(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - no step is known to be the last
-        if request is StopKind.NONE and not self._saver.save_due:
+        if request is StopKind.NONE and not self._state_saver.save_due:
             return SaveStatus.NOT_SAVED
         if not self._has_arrived:
             return SaveStatus.POSTPONED
-        # A stop saves at its first step, and once more if it has waited for the script's own save.
-        if request is StopKind.STOP:
-            if self._training.stop_step is None:  # it is set after the first save
-                self._script_saves.begin_stop()
-            elif self._script_saves.awaited_save_has_come():
-                self._script_saves.end_wait()
-            else:
-                return SaveStatus.NOT_SAVED
+        if request is StopKind.STOP and not self._advance_stop():
+            return SaveStatus.NOT_SAVED
 
-        self._state.try_to_take()
+        self._loop_state.try_to_take()
         self.agree_on_refusal()
         self._note_first_state()
         self._verifier.record_steps(after_checkpoint=True)
-        return self._saver.save(request, last=False)
+        return self._state_saver.save(request, last=False)
+
+    def _advance_stop(self) -> bool:
+        """Follow a stop from step to step, and return whether it saves at this one. Collective.
+
+        Say that a preemption comes at step 95, and the script saves by itself at step 100. zrun saves at 95. If there
+        is time, `delays_stop` then keeps the job training until the script has saved, and zrun saves once more.
+        """
+        is_first_save = self._training.stop_step is None
+        if is_first_save:
+            self._script_saves.begin_stop()
+            return True
+        if self._script_saves.awaited_save_has_come():
+            self._script_saves.end_wait()
+            return True
+        return False
 
     def delays_stop(self) -> bool:
         """Return whether training goes on after the stop's first save."""

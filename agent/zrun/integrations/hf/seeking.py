@@ -48,11 +48,7 @@ class BatchSeek:
         self._resizer = resizer
         self._kept_position: dict[str, Any] | None = None
         self._awaited_function: str | None = None
-        """The name of the function that Trainer's own loop would call next to resume. None once it has been called.
-
-        If it is still set at the first read, a subclass has replaced that loop. zrun then cannot know whether the
-        batches have been skipped already, and skips none.
-        """
+        """The function that Trainer's own loop has yet to call. If a read comes first, the loop is a custom one."""
 
     # 1. Before the training, in a resume from zrun's state
 
@@ -117,9 +113,7 @@ class BatchSeek:
         reader = position.reader
         resumed_epoch = position.epoch + 1
         if not position.batches_to_skip:
-            # A checkpoint from an epoch's end leaves nothing to skip, but its datasets may have a state.
-            if kept is not None and kept["epoch"] == resumed_epoch - 1:
-                reader.datasets.restore(kept["reader"]["datasets"], "now")  # as at the save, not at its epoch's start
+            self._restore_datasets_between_epochs(kept)
             return
 
         if kept is not None and self._agrees_with_trainer(kept, resumed_epoch):
@@ -131,6 +125,13 @@ class BatchSeek:
             # whereas the reader's cursor, which records the stream's position for later saves, follows the original.
             self.target = _SeekTarget.BATCH_COUNT
             self._take_over_skipping()
+
+    def _restore_datasets_between_epochs(self, kept: dict[str, Any] | None) -> None:
+        """Restore the datasets' own state for a checkpoint from an epoch's end, which leaves no batch to skip."""
+        finished_epoch = self._position.epoch
+        if kept is not None and kept["epoch"] == finished_epoch:
+            # "now" selects their state at the save, and not that at the start of its epoch.
+            self._position.reader.datasets.restore(kept["reader"]["datasets"], "now")
 
     def _agrees_with_trainer(self, kept: dict[str, Any], resumed_epoch: int) -> bool:
         if kept["epoch"] != resumed_epoch:
@@ -166,19 +167,24 @@ class BatchSeek:
         target = self.target
         self.target = None
 
-        if self._awaited_function is not None:  # the loop may have skipped in its own way, so only count the batches
-            reader.forget()
-            reader.batches = self._position.batches_to_skip
-            reader.cursor.end_pass()
-            if target is _SeekTarget.STATE:
-                self._report_unknown_place()
+        if self._awaited_function is not None:
+            self._leave_to_custom_loop(target)
         elif target is _SeekTarget.BATCH_COUNT:
             reader.drop(iterator, self._position.batches_to_skip)
         else:
             loader = self._trainer.callback_handler.train_dataloader
-            reader.seek()
+            reader.seek()  # in a stream, this skips most batches, and `replay` the rest
             # `by_index` skips batches unread. It needs one index per batch, so not Accelerate's dispatcher.
             reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+
+    def _leave_to_custom_loop(self, target: _SeekTarget | None) -> None:
+        """Skip nothing, because a subclass has replaced Trainer's loop, and may have skipped in its own way."""
+        reader = self._position.reader
+        reader.forget()
+        reader.batches = self._position.batches_to_skip
+        reader.cursor.end_pass()
+        if target is _SeekTarget.STATE:
+            self._report_unknown_place()
 
     def _report_unknown_place(self) -> None:
         difference = f"resumes without {self._awaited_function}, so zrun does not know which batches come next"

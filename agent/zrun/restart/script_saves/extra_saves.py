@@ -14,85 +14,31 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import deletion
-from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor
-from zrun.formats.script_saves.kept_files import files_of
+from zrun.formats.checkpoint.deletion import Occasion, SavedState
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import partial_saves
+from zrun.restart.script_saves.extra_record import ExtraRecord, describe_changes, stamp_of
 from zrun.restart.script_saves.file_events import FileEvent
-from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
+from zrun.restart.script_saves.inventory import take_inventory
 from zrun.restart.script_saves.user_requests import UserRequests
 from zrun.watch.rank.context import RankContext
 
 _SAVED: Final = "extra-save"
-"""A ledger event: an extra save, with the fields of `_Record`."""
+"""A ledger event: an extra save, with the fields of `ExtraRecord`."""
 _SCRATCH: Final = "scratch-folder"
 """A ledger event: a hidden folder of zrun's, which the next attempt deletes."""
-
-
-class _Record(NamedTuple):
-    """What the ledger has of one extra save."""
-
-    path: str
-    step: int
-    series: str | None
-    """Names the training that it belongs to. Only a newer checkpoint of the same series can replace it."""
-    requested: bool
-    """Whether the user has asked for this save. A newer checkpoint then does not replace it."""
-    stamp: list[Any] | None
-    """The name, size and time of its largest file, by which it is recognized. None if remote or another rank's."""
-    facts: dict[str, Any]
-    """Whatever the program's adapter wants to remember."""
-    files: Inventory | None
-    """The size and time of every file, if they could be listed."""
-
-    @classmethod
-    def from_entry(cls, entry: Entry) -> "_Record":
-        return cls(
-            path=entry["path"],
-            step=entry["step"],
-            series=entry["series"],
-            requested=entry["requested"],
-            stamp=entry["stamp"],
-            facts=entry["facts"],
-            files=entry.get("files"),
-        )
-
-    def inventory(self) -> Inventory | None:
-        if self.files:
-            return self.files
-        if not self.stamp:
-            return None
-        # Releases up to 0.4.0 have recorded only the stamp. That is enough for a save that is one file, named WHOLE.
-        largest_file, size, modified_ns = self.stamp
-        return {WHOLE: [size, modified_ns]} if largest_file == WHOLE else None
-
-    def fits_stamp(self) -> bool:
-        """Return whether this save still seems to be at its path. It looks at one file at most."""
-        if self.stamp is None:
-            return is_remote(self.path) or os.path.lexists(self.path)
-        largest_file, size, modified_ns = self.stamp
-        try:
-            status = reads.retry(Path(self.path, largest_file).lstat)
-        except OSError:
-            return False
-        return bool(status.st_size == size and status.st_mtime_ns == modified_ns)
-
-    def find_reason_to_keep(self, newer_step: int, changes: str = "") -> str:
-        """Return why a save of `newer_step` does not replace this one, or "". `changes` are those to its files."""
-        state = SavedState(self.step, is_requested=self.requested, changes=changes)
-        return deletion.find_reason_to_keep(state, Successor(newer_step))
 
 
 class ExtraSaves:
     """One rank's view of the job's extra saves, in all attempts. No method is collective.
 
-    A path is an extra save only while its stamp fits. So one that the program overwrites, or that the user renames or
-    copies, is theirs from then on. Nothing is added to the user's folders for longer than a save takes.
+    A path is an extra save only while it fits its *stamp*: the recorded size and time of its largest file. So one that
+    the program overwrites, or that the user renames or copies, is theirs from then on.
 
     zrun deletes an extra save only while it has exactly the recorded files. One to which someone has added files stays,
     and still counts for no rotation of the program.
@@ -101,7 +47,7 @@ class ExtraSaves:
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
         self.training = ""
-        """The `series` of new records. While it is empty, a save's parent folder is used instead."""
+        """Names the current training, if that is known."""
         self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
         self.file_listeners: list[Callable[[FileEvent], object]] = []
@@ -109,7 +55,7 @@ class ExtraSaves:
         self.deleted: set[Path] = set()
         """The extra saves that this process has deleted."""
 
-        self._records: list[_Record] = []
+        self._records: list[ExtraRecord] = []
         self._spared: set[str] = set()
         """The outdated saves that this process has decided to keep. It does not try to delete them again."""
         self.user_requests = UserRequests(rank)
@@ -119,23 +65,12 @@ class ExtraSaves:
 
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
-        self._records = [_Record.from_entry(entry) for entry in earlier if entry["event"] == _SAVED]
+        self._records = [ExtraRecord.from_entry(entry) for entry in earlier if entry["event"] == _SAVED]
         for scratch in {Path(entry["path"]) for entry in earlier if entry["event"] == _SCRATCH}:
             try:
                 self._clear(scratch)
             except OSError as error:
                 self.rank.warn(f"zrun could not clear up {scratch}, which an extra save may have left: {error}")
-
-    def _clear(self, scratch: Path) -> None:
-        """Remove a hidden folder that an earlier attempt has left, and any incomplete save that it describes.
-
-        Where folders cannot be renamed, a save is moved or deleted file by file, and a hidden folder lists its files
-        meanwhile. Every rank removes such a save, because any rank's script may be the first to look for checkpoints.
-        """
-        if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
-            self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
-        if leads_node():
-            shutil.rmtree(scratch, ignore_errors=True)
 
     # Looking up
 
@@ -147,22 +82,8 @@ class ExtraSaves:
 
     def find_reason_to_keep(self, path: str | Path) -> str:
         """Return why a new save must not take the place of `path`, or "" if it may."""
-        return deletion.find_reason_to_keep(SavedState(changes=self._describe_changes(path)), Occasion.REWRITTEN)
-
-    def _describe_changes(self, path: str | Path) -> str:
-        """Return "" only if `path` is an extra save that holds exactly what the program has written for zrun."""
-        name = name_of(path)
-        inventories = [record.inventory() for record in self._records if record.path == name]
-        recorded_inventories = [inventory for inventory in inventories if inventory is not None]
-        if not recorded_inventories:
-            return "zrun has no list of the files that it had saved there"
-        try:
-            current_inventory = reads.retry(lambda: take_inventory(name))
-        except OSError as error:
-            return f"its files cannot be checked: {error}"
-        if current_inventory in recorded_inventories:
-            return ""
-        return f"it is not as zrun had it saved: {describe_difference(recorded_inventories[-1], current_inventory)}"
+        changes = describe_changes(name_of(path), self._records)
+        return deletion.find_reason_to_keep(SavedState(changes=changes), Occasion.REWRITTEN)
 
     def in_folder(self, folder: Path) -> Iterator[Path]:
         paths = {Path(record.path) for record in self._records}
@@ -173,7 +94,7 @@ class ExtraSaves:
         name = name_of(path)
         return next((record.facts for record in reversed(self._records) if record.path == name), None)
 
-    # Saving and deleting
+    # Recording
 
     def take_request(self, step: int) -> bool:
         """Call on rank 0 for a request to save the job's `step`. Returns whether the user has made it."""
@@ -182,12 +103,12 @@ class ExtraSaves:
     def record(self, path: str | Path, step: int, *, requested: bool, files: Path | None = None, **facts: Any) -> None:
         """Enter an extra save. `files` is where it is now, if it has yet to be renamed to `path`. Raises OSError."""
         name = name_of(path)
-        record = _Record(
+        record = ExtraRecord(
             path=name,
             step=step,
             series=self._series_of(name),
             requested=requested,
-            stamp=None if is_remote(name) else _stamp_of(files or Path(name)),
+            stamp=None if is_remote(name) else stamp_of(files or Path(name)),
             facts=facts,
             files=None,
         )
@@ -202,21 +123,27 @@ class ExtraSaves:
         record = self._newest_at(name)
         with suppress(OSError), self.untracked():
             if (files := take_inventory(name)) != record.files:
-                self._enter(record._replace(files=files, stamp=_stamp_of(Path(name))))
+                self._enter(record._replace(files=files, stamp=stamp_of(Path(name))))
 
-    def _newest_at(self, name: str) -> _Record:
-        newest: _Record = next(record for record in reversed(self._records) if record.path == name)
+    def _newest_at(self, name: str) -> ExtraRecord:
+        newest: ExtraRecord = next(record for record in reversed(self._records) if record.path == name)
         return newest
 
-    def _enter(self, record: _Record) -> None:
+    def _enter(self, record: ExtraRecord) -> None:
         self._records.append(record)
         if self.ledger is not None:
             self.ledger.append(_SAVED, **record._asdict())
 
     def recognize(self, path: Path, step: int) -> None:
         """Know of an extra save that another rank has recorded, and will delete."""
-        record = _Record(name_of(path), step, series=None, requested=False, stamp=None, facts={}, files=None)
+        record = ExtraRecord(name_of(path), step, series=None, requested=False, stamp=None, facts={}, files=None)
         self._records.append(record)
+
+    def _series_of(self, name: str) -> str:
+        """Return the save's training, or else its parent folder. Only a save of the same series can replace it."""
+        return self.training or name.rpartition("/")[0]
+
+    # Deleting
 
     def superseded_by(self, path: str | Path, step: int) -> list[str]:
         """Return the extra saves that are needless once the checkpoint at `path` is complete.
@@ -251,7 +178,7 @@ class ExtraSaves:
     def _try_to_delete(self, name: str, step: int, delete_remote: Callable[[str], object] | None) -> bool:
         if is_remote(name) and _is_empty_prefix(name):
             return False  # an earlier attempt has deleted it
-        if reason := self._newest_at(name).find_reason_to_keep(step, self._describe_changes(name)):
+        if reason := self._newest_at(name).find_reason_to_keep(step, describe_changes(name_of(name), self._records)):
             self._spare(name, reason)
             return False
         if is_remote(name):
@@ -278,6 +205,18 @@ class ExtraSaves:
         for companion in path.parent.glob(f".{glob.escape(path.name)}.zrun-*"):  # ZrunCallback's seal and rank files
             companion.unlink(missing_ok=True)
 
+    # Hidden folders, which keep an interrupted save or deletion from looking like a checkpoint
+
+    def scratch_in(self, folder: Path, purpose: str) -> Path:
+        """Return a hidden name that is the same on all ranks of this attempt, and that no other job uses."""
+        owner = f"{env.get(env.JOB)} {self.rank.attempt}"
+        return folder / f".zrun-{purpose}-{hashlib.sha256(owner.encode()).hexdigest()[:12]}"
+
+    def note_scratch(self, folder: Path) -> None:
+        """Have the next attempt delete this folder, in case a kill leaves it behind."""
+        if self.ledger is not None:
+            self.ledger.append(_SCRATCH, path=str(folder))
+
     def discard(self, path: Path) -> None:
         """Delete a file or a directory so that, even after a kill, no attempt finds a part of it. Raises OSError."""
         if path.is_symlink() or not path.is_dir():
@@ -291,20 +230,16 @@ class ExtraSaves:
                 moves.remove_files(path)
         moves.remove_files(trash)
 
-    def _series_of(self, name: str) -> str:
-        return self.training or name.rpartition("/")[0]
+    def _clear(self, scratch: Path) -> None:
+        """Remove a hidden folder that an earlier attempt has left, and any incomplete save that it describes.
 
-    # Hidden folders
-
-    def scratch_in(self, folder: Path, purpose: str) -> Path:
-        """Return a hidden name that is the same on all ranks of this attempt, and that no other job uses."""
-        owner = f"{env.get(env.JOB)} {self.rank.attempt}"
-        return folder / f".zrun-{purpose}-{hashlib.sha256(owner.encode()).hexdigest()[:12]}"
-
-    def note_scratch(self, folder: Path) -> None:
-        """Have the next attempt delete this folder, in case a kill leaves it behind."""
-        if self.ledger is not None:
-            self.ledger.append(_SCRATCH, path=str(folder))
+        Where folders cannot be renamed, a save is moved or deleted file by file, and a hidden folder lists its files
+        meanwhile. Every rank removes such a save, because any rank's script may be the first to look for checkpoints.
+        """
+        if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
+            self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
+        if leads_node():
+            shutil.rmtree(scratch, ignore_errors=True)
 
 
 def extra_saves_of(rank: RankContext) -> ExtraSaves:
@@ -325,14 +260,6 @@ def name_of(path: str | Path) -> str:
         return str(path)
     absolute = Path(path).absolute()
     return str(Path(os.path.realpath(absolute.parent), absolute.name))
-
-
-def _stamp_of(checkpoint: Path) -> list[Any]:
-    statuses = {path: path.lstat() for path in files_of(checkpoint)}
-    if not statuses:
-        raise FileNotFoundError(f"{checkpoint} is empty")
-    largest = max(statuses, key=lambda path: statuses[path].st_size)
-    return [str(largest.relative_to(checkpoint)), statuses[largest].st_size, statuses[largest].st_mtime_ns]
 
 
 def _is_empty_prefix(url: str) -> bool:

@@ -20,7 +20,7 @@ from typing import Any
 from zrun.core.hooks import optimizer_steps
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.checkpoint_check import CheckpointCheck, Match
-from zrun.restart.verify.references import References
+from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.repeated_steps import RepeatedSteps
 from zrun.restart.verify.restored_state import RestoredState
 from zrun.restart.verify.resume import Resume, ResumeFinder
@@ -55,7 +55,8 @@ class Verifier:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._weights = Weights(rank)
-        self._saves = ReferenceRecorder(rank, self._weights)
+        self._reference_recorder = ReferenceRecorder(rank, self._weights)
+        """Writes the references. Its `open_save` is a save after which training has not continued yet."""
         self._checkpoint_check = CheckpointCheck(rank, self._weights)
         self._step_checks = StepChecks(rank, self._weights)
 
@@ -66,7 +67,7 @@ class Verifier:
         """A resume from a checkpoint. Its `candidates` are the saves that may have been loaded, with references."""
         self._looks_for_resume = False
         """The script may have resumed by itself, which `_resume_finder` can tell."""
-        self._loaded: Match | None = None
+        self._match_at_load: Match | None = None
         """How the weights compared just after a framework had loaded them. It is reported only if no step follows."""
 
         self._training.update_listeners.append(self._training_continues)
@@ -97,10 +98,10 @@ class Verifier:
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
         self._weights.use_model(model)
-        self._saves.open_save = None
+        self._reference_recorder.open_save = None
         if model is None:
             self._training_ended()
-        elif self._resume is not None and self._loaded is None and not self.guard.disabled:
+        elif self._resume is not None and self._match_at_load is None and not self.guard.disabled:
             with self.guard, self._paused():
                 self._check_load(self._resume)
 
@@ -112,14 +113,14 @@ class Verifier:
             match = Match(save, as_saved, self._weights.compare(as_saved))
             if match.comparison.different and resume.reload is not None:
                 match = self._checkpoint_check.repair(resume, match, self._references)
-            self._loaded = match
+            self._match_at_load = match
 
     def _training_ended(self) -> None:
         """Drop the pending work, because the framework has left its loop."""
         resume = self._resume
-        loaded = self._loaded
+        loaded = self._match_at_load
         self._resume = None
-        self._loaded = None
+        self._match_at_load = None
         self._restored = None
         self.has_other_steps = False
         self._step_checks.to_record.clear()
@@ -142,8 +143,11 @@ class Verifier:
         if self._references is None or self.guard.disabled:
             return
         with self.guard:
-            is_new = self._saves.record(self._references, save, kept)
-            if is_new and (self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None):
+            is_new = self._reference_recorder.record(self._references, save, kept)
+            is_plain_loop_or_framework = (
+                self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None
+            )
+            if is_new and is_plain_loop_or_framework:
                 self._step_checks.record_steps(after_checkpoint=True)
 
     def record_steps(self, *, after_checkpoint: bool) -> None:
@@ -182,7 +186,7 @@ class Verifier:
     def expect(self, resume: Resume | None) -> None:
         """Check `resume` when training continues, in the place of any that was expected before."""
         self._resume = resume
-        self._loaded = None
+        self._match_at_load = None
         self._looks_for_resume = False
 
     def look_for_resume(self) -> None:
@@ -209,8 +213,8 @@ class Verifier:
         """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
             with self.guard, self._paused():
-                # `_check` continues the save's count of steps if the resume is `shared`. Allow that only if the weights
-                # seem to come from that save.
+                # A resume is `shared` if all ranks see the same references. `_check` then continues the save's count of
+                # steps. Allow that only if the weights seem to come from that save.
                 renumbers = resume.shared and comparable and self.is_loaded(resume)
                 self._check(replace(resume, shared=renumbers), comparable=comparable)
 
@@ -222,17 +226,18 @@ class Verifier:
         if optimizer is None and self._weights.model is None:
             return  # without a framework's model, the checks wait for an optimizer's step
 
-        is_new_stage = optimizer is not None and optimizer not in optimizers
+        is_new_optimizer = optimizer is not None and optimizer not in optimizers
         if optimizer is not None:
-            # `optimizers` has the number of each one's latest call. Those that have stepped since this one's previous
-            # call form the current *round*. If A, B and A make the calls 7 to 9, the round began at 7.
+            # Track which optimizers are still in use: those that have stepped since this one's previous call. If A, B
+            # and A make the calls 7 to 9, `optimizers` becomes {A: 9, B: 8}, and this round of them began at call 7.
             self._weights.round_began = optimizers.get(optimizer, self._weights.round_began)
             optimizers[optimizer] = self._steps.calls
 
-        # A save is *open* until its reference has been completed with what the script has changed since.
-        follows_save_or_load = self._restored or self._saves.open_save or self._resume or self._looks_for_resume
+        follows_save_or_load = (
+            self._restored or self._reference_recorder.open_save or self._resume or self._looks_for_resume
+        )
         if follows_save_or_load and not self.guard.disabled:
-            self._continue_from_state(optimizer, is_new_stage=is_new_stage)
+            self._continue_from_state(optimizer, is_new_optimizer=is_new_optimizer)
 
         checks = self._step_checks
         follows_steps = checks.to_record or checks.is_recording or checks.repeats or checks.rates
@@ -240,31 +245,38 @@ class Verifier:
             with self.guard:
                 checks.before_update(optimizer)
 
-    def _continue_from_state(self, optimizer: Any, *, is_new_stage: bool) -> None:
+    def _continue_from_state(self, optimizer: Any, *, is_new_optimizer: bool) -> None:
         """Complete the record of a save, and compare the state of a resume."""
-        open_save = self._saves.open_save
+        open_save = self._reference_recorder.open_save
         resume = self._resume
         resume_finder = self._resume_finder if self._looks_for_resume else None
-        self._saves.open_save = None
+        self._reference_recorder.open_save = None
         self._resume = None
         self._looks_for_resume = False
 
         with self.guard, self._paused():
             # The weights cannot be compared during the capture of a CUDA graph, or if this hook runs after the update.
             comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
-            if open_save and self._references is not None:
+            if open_save:
                 save, reference = open_save
-                if is_new_stage:  # a new optimizer takes over, so a resume need not restore the old one's state
-                    self._references.write(save, replace(reference, optimizer=None))
-                elif comparable:
-                    self._saves.complete(self._references, save, reference)
-
+                self._complete_reference(save, reference, is_new_optimizer=is_new_optimizer, comparable=comparable)
             if resume is None and resume_finder is not None:
                 resume = resume_finder.find_resume(comparable=comparable)
             if resume is not None and resume.candidates:
                 self._check(resume, comparable=comparable)
             if optimizer is not None and comparable:
                 self.check_restored(after_hooks=False)
+
+    def _complete_reference(
+        self, save: SaveId, reference: Reference, *, is_new_optimizer: bool, comparable: bool
+    ) -> None:
+        """Add to a save's reference what the script has changed between that save and this update."""
+        if self._references is None:
+            return
+        if is_new_optimizer:  # it takes over, so a resume need not restore the old one's state
+            self._references.write(save, replace(reference, optimizer=None))
+        elif comparable:
+            self._reference_recorder.complete(self._references, save, reference)
 
     def _check(self, resume: Resume, *, comparable: bool) -> None:
         """Find the save that the weights come from, compare the rest with it, and continue its count of steps."""

@@ -14,8 +14,9 @@ from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import NodeGone
 from zrun.decisions.job.membership.drain import replacements_wanted
-from zrun.decisions.job.membership.nodes import DEAD, RECONNECT_S, occupied_nodes
+from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes
 from zrun.decisions.job.membership.placement import check_placement
+from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.scheduling.allocation import JobAllocation, ResourceRequest, allocate
 from zrun.decisions.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity

@@ -24,7 +24,7 @@ from zrun.decisions.job.membership.node_faults import (
     nodes_under_start_check,
     spares_to_check,
 )
-from zrun.decisions.job.membership.nodes import RECONNECT_S
+from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.state import Member
 from zrun.decisions.policy import Policy
 from zrun.decisions.scheduling.node_check import Check, CheckVerdict, PairTest

@@ -6,7 +6,7 @@ reached the same collective, the communication itself is stuck and no rank can b
 
 For example, both hosts have enqueued all_reduce #20, but rank 0's GPU has reached #17 and rank 1's only #16.
 `resolve_waits` marks rank 0 as `inside` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
-device as stuck. detector.py calls the two in that order.
+device as stuck. The hang detector calls the two in that order.
 
 `standings` maps each rank to its *positions*, one for each process group. A position has the `sequence` number and `op`
 of the newest collective that the rank's host has entered or, if `on_device`, that its device has reached.

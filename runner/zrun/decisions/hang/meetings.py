@@ -1,7 +1,7 @@
 """Adds meetings, which are zrun's own exchanges among all ranks, to the diagnosis of a stall. Pure.
 
 A *meeting* is held outside any process group, for example to agree on a save. So a diagnosis from collectives alone may
-blame a rank that only waits in a meeting. detector.py has `consider_meetings` correct it:
+blame a rank that only waits in a meeting. stall_checks.py has `consider_meetings` correct it:
 
     Rank 0          Rank 1                                        Diagnosis
     in a meeting    in the script's code                          rank 1 has not arrived

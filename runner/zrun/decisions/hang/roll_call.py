@@ -1,6 +1,6 @@
 """Splits stalled ranks into suspects and the ranks that wait for them, and summarizes this in one line.
 
-The functions are stateless. detector.py decides whether a stall has lasted long enough to report.
+The functions are stateless. stall_checks.py decides whether a stall has lasted long enough to report.
 
 A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered.
 
@@ -117,7 +117,7 @@ class Diagnosis:
         deadlock                    waits in group A     waits in group B       both
         all-in-loader, all-stuck    has left #16         has left #16           both
 
-    detector.py adds stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
+    The checks add stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
     """
     culprits: Sequence[ObservedRank]
     waiting: Sequence[ObservedRank]

@@ -1,6 +1,6 @@
 """Finds evidence of a hang other than missing progress, and derives the kind of hang and the confidence.
 
-A long step also shows no progress. detector.py therefore looks for a *second sign*, such as an idle CPU or peers that
+A long step also shows no progress. zrun therefore looks for a *second sign*, such as an idle CPU or peers that
 wait, before it suspects a rank. State D is the kernel's uninterruptible sleep.
 """
 

@@ -23,7 +23,8 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.end import STOP
 from zrun.decisions.job.losses import repeat_lifted_step, roll_back
 from zrun.decisions.job.membership.node_faults import NODE_CHECK
-from zrun.decisions.job.membership.nodes import fence_stale_nodes, is_member, members
+from zrun.decisions.job.membership.nodes import is_member, members
+from zrun.decisions.job.membership.silence import fence_stale_nodes
 from zrun.decisions.job.orders import KILL_S
 from zrun.decisions.job.recovery import outages, script_saves
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop, handle_node_lost

@@ -19,8 +19,9 @@ from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.exclusion import exclude
 from zrun.decisions.job.membership.node_faults import request_node_check, strike_nodes
-from zrun.decisions.job.membership.nodes import RECONNECT, all_down, describe_active_nodes, members, unhealthy_members
+from zrun.decisions.job.membership.nodes import all_down, describe_active_nodes, members, unhealthy_members
 from zrun.decisions.job.membership.rank_move import check_failure_followed
+from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.persist import conclude
 from zrun.decisions.job.progress import record_progress
 from zrun.decisions.job.recovery.batch_quarantine import (

@@ -88,7 +88,7 @@ from zrun.decisions.job.commands import restart_gracefully
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
-from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes
+from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, reports, silence
 from zrun.decisions.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
@@ -161,9 +161,9 @@ def _dispatch(context: EventContext, event: Event) -> str:
             return _handle_report(context, event)
 
         case NodeGone():
-            nodes.handle_disconnect(context, event)
+            silence.handle_disconnect(context, event)
         case NodeSilent():
-            if nodes.mark_silent(context, event):
+            if silence.mark_silent(context, event):
                 faults.handle_node_lost(context, context.job.nodes[event.node])
         case LeasesExtended():
             faults.handle_leases_extended(context, event)
@@ -218,7 +218,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             commands.handle_time_limit(context)
         case CoordinatorStarted():
             context.job.policy = max(context.job.policy, event.policy)
-            nodes.handle_coordinator_started(context, event)
+            silence.handle_coordinator_started(context, event)
 
         # The check before a job's start belongs to no incident.
         case NodesChecked(incident=0):
@@ -257,7 +257,7 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
 
 
 def _handle_report(context: EventContext, event: NodeHeard) -> str:
-    node = nodes.apply_report(context, event)
+    node = reports.apply_report(context, event)
     if node is None:
         return ""
     faults.check_member(context, node)
@@ -307,14 +307,14 @@ def _fire_timers(context: EventContext) -> None:
 
 def _handle_timer(context: EventContext, name: str) -> None:
     """Act on a timer that has fired. Others, such as the backoff, only hold `_advance` back while they are set."""
-    if name == nodes.RECONNECT:
-        nodes.end_reconnect_grace(context)
+    if name == silence.RECONNECT:
+        silence.end_reconnect_grace(context)
         for node in nodes.members(context.job):
             if node.silent:
                 faults.handle_node_lost(context, node)
-    elif name.startswith(nodes.LEASE):
-        node = context.job.nodes[name.removeprefix(nodes.LEASE)]
-        if nodes.expire_disconnected(context, node):
+    elif name.startswith(silence.LEASE):
+        node = context.job.nodes[name.removeprefix(silence.LEASE)]
+        if silence.expire_disconnected(context, node):
             faults.handle_node_lost(context, node)
     elif name in {faults.PATIENCE, faults.BUSY}:
         if context.job.stage in LEAVING:

@@ -22,7 +22,8 @@ from typing import Final
 from zrun.decisions.events import CheckpointCommitted
 from zrun.decisions.final_save import write_limit_s
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.membership.nodes import RECONNECT_S, members
+from zrun.decisions.job.membership.nodes import members
+from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.progress import handle_checkpoint
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.policy import Policy

@@ -30,7 +30,6 @@ from zrun.decisions.job.membership.addresses import choose_addresses, move_first
 from zrun.decisions.job.membership.exclusion import READMIT, schedule_readmission
 from zrun.decisions.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
 from zrun.decisions.job.membership.nodes import (
-    RECONNECT,
     all_members,
     describe_active_nodes,
     describe_stray_nodes,
@@ -38,6 +37,7 @@ from zrun.decisions.job.membership.nodes import (
     members,
 )
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
+from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.resume_point import describe_final_save, describe_saves

@@ -1,0 +1,185 @@
+"""Works out, for the hang detector, how long each rank has been without progress and how long it may be.
+
+The input is a rank's `row`, its latest heartbeat. That includes the process's `state` as `ps` shows it: T is stopped by
+a signal, and D is uninterruptible sleep. The output is an `ObservedRank`. If steps may take 30 s and the rank has been
+stuck for 40 s, its `quiet_s` is 40, and it is `over` its `limit`.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from zrun.core.ipc.group_position import GroupPosition
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.decisions.hang.collective_rate import CollectiveRate
+from zrun.decisions.hang.roll_call import ObservedRank
+from zrun.decisions.hang.timeouts import WARM_UP, Limits
+from zrun.spec.job import Watchdog
+
+_WORKING_CPU: Final = 0.1
+"""Cores; the threads of an idle rank use less."""
+_CPU_WINDOW_S: Final = 1.5
+"""Until a stall is this old, the reported CPU share may stem from before it."""
+_POST_TRAINING_PHASE: Final = "post-training work"
+_OUTSIDE_STEPS: Final = {Phase.EVAL, Phase.SAVE, Phase.OWN}
+"""`Phase.OWN` is a custom phase, which the script has named itself."""
+
+
+@dataclass(slots=True)
+class RankHistory:
+    """A rank's state at the previous check."""
+
+    step: int = 0
+    first_step: int = 0
+    """Its first step in this attempt, or 0 before that."""
+    phase: Phase = Phase.BOOT
+    phase_age_s: float = 0.0
+    quiet_s: float = 0.0
+    stopped: bool = False
+    runs_since: float = -math.inf
+    """When its timer last started over, as after a suspension. No stall counts from before then."""
+    finished_at: float = math.inf
+    files_moved_at: float = -math.inf
+    active_at: float = -math.inf
+    own_phase: str = ""
+    rate: CollectiveRate = field(default_factory=CollectiveRate)
+    """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
+
+
+class RankObserver:
+    """Remembers each rank from one check to the next, and teaches `limits` how long steps and phases take.
+
+    In each check, the detector calls `update_history`, `learn`, `observe` for each rank, and `adjust_limits`.
+    """
+
+    def __init__(self, watchdog: Watchdog, limits: Limits) -> None:
+        self.histories: dict[int, RankHistory] = {}
+        self.debugged_step = -1
+        """The latest step with a debugger prompt. Its duration, reported during the next step, is not learned."""
+        self._limits = limits
+        self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
+
+    @property
+    def first_step(self) -> int:
+        """The attempt's first step, or 0 until every rank has begun one."""
+        return min((history.first_step for history in self.histories.values()), default=0)
+
+    def restart_timers(self, ranks: Iterable[int], now: float) -> None:
+        for rank in ranks:
+            self.histories.setdefault(rank, RankHistory()).runs_since = now
+
+    def update_history(self, rows: Mapping[int, RankRow], now: float) -> None:
+        for rank, row in rows.items():
+            history = self.histories.setdefault(rank, RankHistory())
+            if history.stopped and row.state != "T":
+                history.runs_since = now
+            history.stopped = row.state == "T"
+            if RowFlag.IO_MOVING in row.flags:
+                history.files_moved_at = now
+            if row.has_finished:
+                history.finished_at = min(history.finished_at, now)
+            if not row.step:
+                history.rate.record(row, now)
+
+    def learn(
+        self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str], *, has_suspicion: bool
+    ) -> None:
+        """Learn durations from the slowest rank. `names` are those of the ranks' custom phases.
+
+        An attempt that resumes from step 100 has the `first_step` 101. A row at step 105 has the duration of step 104
+        in `step_s`. That is recorded as the attempt's 4th step, by which `Limits` tells it from a warm-up step. The
+        quiet time at the previous check counts instead if it was longer, unless a suspicion stands.
+        """
+        longest_step_s = 0.0
+        steps_since_first = 0
+        for row in rows:
+            history = self.histories[row.rank]
+            if row.step and not history.first_step:
+                # The first row that is seen may be at step 103, although the attempt began at 101. So count from the
+                # resumed step, or from 0. The exception is a training that zrun can save (STOPS_AT_STEP) and that has
+                # not reported its resume yet: it may have begun anywhere, so its row is all there is to go by.
+                is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
+                history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
+
+            # Learn when a new step has begun, unless the one before it had a debugger prompt.
+            if row.step > max(history.step, history.first_step, self.debugged_step + 1):
+                steps_since_first = max(steps_since_first, row.step - history.first_step)
+                longest_step_s = max(longest_step_s, row.step_s)
+                if history.phase is Phase.STEP and not has_suspicion:
+                    longest_step_s = max(longest_step_s, history.quiet_s)
+
+            own_phase = names.get(row.rank, "")
+            # When the rank has left an evaluation, a save or a custom phase, learn how long that took.
+            if (row.phase, own_phase) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
+                # The rank's last report may be one heartbeat old.
+                self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
+            history.step = row.step
+            history.phase = row.phase
+            history.phase_age_s = row.phase_age_s
+            history.own_phase = own_phase
+
+        if longest_step_s > 0:
+            self._limits.record_step(longest_step_s, steps_since_first)
+
+    def observe(
+        self,
+        row: RankRow,
+        now: float,
+        *,
+        node: str,
+        own_phase: str,
+        standings: Sequence[GroupPosition],
+        stages: Sequence[int],
+    ) -> ObservedRank:
+        """Return the rank with its quiet time and its limit, and record that time and any work in its history.
+
+        Entering or leaving a collective counts as progress. The keyword arguments are fields of the result.
+        """
+        history = self.histories[row.rank]
+        quiet = row.age_s
+        if RowFlag.RECORDER in row.flags and row.coll_seq:  # collectives are recorded, and it has entered one
+            quiet = min(quiet, row.coll_age_s)
+        history.quiet_s = min(quiet, now - history.runs_since)
+
+        computes = row.cpu >= _WORKING_CPU and quiet >= _CPU_WINDOW_S
+        if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
+            history.active_at = now
+
+        is_warming_up = row.step < history.first_step + WARM_UP
+        limit = self._limits.of(row.phase, is_warming_up, own_phase)
+        return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
+
+    def adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
+        """Replace the phase's limit where it does not fit: in a loop that shows no steps, and after the training."""
+        if any(observed.inside for observed in live_ranks):
+            live_ranks = [
+                observed if observed.row.step else self._with_stepless_limit(observed, now) for observed in live_ranks
+            ]
+        return [self._with_post_training_limit(observed, others_ended=others_ended) for observed in live_ranks]
+
+    def _with_stepless_limit(self, observed: ObservedRank, now: float) -> ObservedRank:
+        """Give a rank that shows no steps a limit that is based on the time between its collectives.
+
+        A loop without an optimizer never seems to leave its setup. A setup limit that the user has set stays in force.
+        """
+        history = self.histories[observed.rank]
+        limit = history.rate.limit()
+        is_in_setup = observed.row.phase in {Phase.BOOT, Phase.SETUP}
+        if limit is None or observed.over or self._setup_is_explicit or not is_in_setup:
+            return observed
+        history.quiet_s = min(history.quiet_s, history.rate.idle_s(now))
+        return replace(observed, quiet_s=history.quiet_s, limit=limit)
+
+    def _with_post_training_limit(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
+        """Extend the timeout for post-training work, such as a final test or an upload.
+
+        This applies to a rank outside any collective once its Session has closed or other ranks have finished. Neither
+        the step timeout nor the exit timeout suits such work.
+        """
+        is_past_training = observed.row.phase is Phase.EXIT or (others_ended and observed.row.phase is Phase.STEP)
+        if observed.awaits_peers or not is_past_training:
+            return observed
+        limits = (observed.limit, self._limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
+        return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))

@@ -1,0 +1,235 @@
+"""The hang detector's checks of time limits: the collective timeout, and the limit of each rank's phase.
+
+Say that steps may take 30 s, and that rank 1 has been stuck in the script for 40 s, while rank 0 waits for it in an
+all-reduce. Both have a `quiet_s` of 40, and so are `over` their `limit`. Rank 0 is also `blocked`, like any rank that
+waits for its peers or for a stalled GPU. The Diagnosis lists rank 1 under `culprits` and rank 0 under `waiting`, and
+`check_stalled` returns a suspicion of rank 1.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.ipc.heartbeat import Phase
+from zrun.core.ipc.meetings import MeetingPosition
+from zrun.core.ipc.rows import RowFlag
+from zrun.core.strings.formatting import format_ranks, format_ranks_with
+from zrun.decisions.hang.collective_rate import IDLE_CPU
+from zrun.decisions.hang.collective_timeout import wait_limit
+from zrun.decisions.hang.device_stall import diagnose_device_stall
+from zrun.decisions.hang.meetings import consider_meetings
+from zrun.decisions.hang.roll_call import (
+    Diagnosis,
+    ObservedRank,
+    collective_of,
+    diagnose_stall,
+    format_details,
+    summarize_stall,
+)
+from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, narrow_suspects
+from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
+from zrun.decisions.hang.timeouts import Limit, format_seconds
+from zrun.wire.report import Wait
+
+_WEAK_EVIDENCE_FACTOR: Final = 1.5
+"""A stall is suspected only after this multiple of its limit if nothing but its duration speaks for a hang."""
+_BUSY_S: Final = 3.0
+"""A suspect counts as busy for this long after activity, since I/O pauses and reports come once per second."""
+_SLOW_FACTOR: Final = 3.0
+"""Report a rank that still makes progress as slow once others have waited this multiple of the timeout."""
+_MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot complete")
+"""The limit for ranks in mismatched collectives, unless their phase has a shorter one."""
+
+
+def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> Suspicion | None:
+    """Detect a wait in a collective that is longer than allowed, whether or not the other ranks make progress."""
+    overdue = [
+        observed for observed in live_ranks if observed.blocked and observed.quiet_s >= context.collective.seconds
+    ]
+    if not overdue:
+        return None
+
+    diagnosis = _diagnose(live_ranks, context.meetings)
+    # Only the time of the ranks that wait for the culprits counts. In a deadlock, the culprits wait for each other.
+    waiting = {observed.rank for observed in diagnosis.waiting or diagnosis.culprits}
+    overdue = [observed for observed in overdue if observed.rank in waiting]
+
+    # The others may wait for a rank in a phase with a long limit, such as an evaluation. That extends the timeout.
+    longest_phase = max((observed.limit for observed in live_ranks), key=lambda limit: limit.seconds)
+    limit = wait_limit(context.watchdog, context.collective, longest_phase)
+    waited = max((observed.quiet_s for observed in overdue), default=0.0)
+    if waited < limit.seconds:
+        return None
+
+    reason = (
+        f"{format_ranks(observed.rank for observed in overdue)} waited in a collective for {waited:.1f} s; "
+        f"the limit is {format_seconds(limit.seconds)} ({limit.source})"
+    )
+    text = summarize_stall(diagnosis, len(live_ranks))
+    confidence = confidence_of(diagnosis, live_ranks, [reason], provable=False)
+    because = [reason, *diagnosis.because]
+    suspicion = build_suspicion(context, diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
+    # The culprits may have been making progress all along, so only that of a waiting rank withdraws this suspicion.
+    return replace(suspicion, quiet_s={observed.rank: observed.quiet_s for observed in overdue})
+
+
+def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> Suspicion | None:
+    """Detect ranks that have made no progress within the timeout of their phase.
+
+    Provably mismatched collectives are reported after `_MISMATCH_LIMIT`, even if no rank is over its limit.
+    """
+    unstopped_ranks = [observed for observed in live_ranks if observed.row.state != "T"]
+    is_any_over_limit = any(observed.over for observed in unstopped_ranks)
+    may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in unstopped_ranks)
+    # A rank that a signal has stopped (state T) is left to proofs.py.
+    if not (is_any_over_limit or may_mismatch) or len(unstopped_ranks) < len(live_ranks):
+        return None
+
+    diagnosis = _diagnose(live_ranks, context.meetings)
+    culprits = diagnosis.culprits
+    # A diagnosis is `certain` if the culprits cannot unblock themselves, as in a deadlock. To prove a hang, they
+    # must also be idle. The CPU time of a rank whose GPU has stalled may be mere spinning, and does not count.
+    are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits)
+    provable = diagnosis.certain and are_idle
+    limits = [observed.limit for observed in culprits]
+    if provable and diagnosis.kind == "mismatched":
+        limits.append(_MISMATCH_LIMIT)
+    elif not is_any_over_limit:
+        return None
+
+    # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
+    choose = min if diagnosis.certain else max
+    limit = choose(limits, key=lambda limit: limit.seconds)
+    if min(observed.quiet_s for observed in culprits) < limit.seconds:  # a culprit still makes progress
+        return _check_slow(context, diagnosis, limit, len(live_ranks))
+    return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=provable)
+
+
+def _weigh_signs(
+    context: CheckContext,
+    diagnosis: Diagnosis,
+    live_ranks: Sequence[ObservedRank],
+    limit: Limit,
+    *,
+    now: float,
+    provable: bool,
+) -> Suspicion | None:
+    """Decide whether culprits that are over their `limit` are suspects. They may just be in a long step."""
+    culprits = diagnosis.culprits
+    quiet = min(observed.quiet_s for observed in culprits)
+
+    # A *second sign* speaks for a hang: peers wait for the culprits, or those use no CPU, are in uninterruptible sleep
+    # or are blocked on the GIL. Without one, they must have begun to train, and be well over the limit.
+    second_signs = find_second_signs(diagnosis, limit)
+    computing = not second_signs and not any(observed.blocked for observed in culprits)
+    if not second_signs:
+        if not all(observed.row.step for observed in culprits) or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
+            return None
+        second_signs = [f"step {culprits[0].row.step} unchanged"]
+
+    because = [
+        f"no progress for {quiet:.1f} s; the limit of this phase is {format_seconds(limit.seconds)} ({limit.source})"
+    ]
+    if not all(observed.recorded for observed in live_ranks):
+        because.append("collectives are not recorded for this script: only step progress is known")
+    confidence = confidence_of(diagnosis, live_ranks, second_signs, provable=provable)
+
+    # Signs of work or of a deliberate wait speak against a hang. They prevent no suspicion, but mark it as `busy`.
+    work_signs = _signs_of_work(context, diagnosis, now)
+    if computing:
+        suspects = format_ranks(observed.rank for observed in culprits)
+        work_signs.append(f"the CPU is busy, and no rank is waiting for {suspects}")
+    waiting_signs: list[str] = []
+    # A patience that the user has set is not extended for deliberate waits.
+    if not provable and context.watchdog.patience_s is None:
+        waiting_signs = _signs_of_waiting(context, diagnosis, live_ranks)
+
+    text = summarize_stall(diagnosis, len(live_ranks))
+    because += second_signs
+    if not provable:  # these signs explain a longer wait, and a proved hang gets none
+        because += work_signs + waiting_signs
+    return build_suspicion(
+        context,
+        diagnosis,
+        text,
+        because,
+        confidence,
+        busy=bool(work_signs or waiting_signs),
+        on_purpose=bool(waiting_signs),
+    )
+
+
+def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> list[str]:
+    """Describe the signs that the suspects wait on purpose.
+
+    A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake.
+    """
+    free = [observed.rank for observed in diagnosis.culprits if not observed.blocked]
+    signs = []
+    for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input")):
+        if ranks := [rank for rank in free if context.waiting.get(rank) is how]:
+            signs.append(f"{format_ranks(ranks)} {text}")
+
+    if all(context.waiting.get(observed.rank) is Wait.POLLS and not observed.blocked for observed in live_ranks):
+        signs.append("all ranks are polling, and none waits in a collective")
+    return signs
+
+
+def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> list[str]:
+    """Describe the signs that the suspects work. With an explicit patience, only file I/O and the stack count."""
+    signs = []
+    suspects = [observed for observed in diagnosis.culprits if not observed.device_stalled]
+    reading = [
+        observed.rank for observed in suspects if now - context.histories[observed.rank].files_moved_at < _BUSY_S
+    ]
+    if reading:
+        signs.append(f"{format_ranks_with(reading, 'is', 'are')} reading or writing files")
+
+    if working := [observed.rank for observed in suspects if RowFlag.AT_WORK in observed.row.flags]:
+        who = format_ranks_with(working, "is", "are")
+        signs.append(f"{who} saving, compiling or evaluating, according to the stack")
+
+    # Only for the `free` culprits, which may be running the script's code, is activity a sign of work.
+    active = [
+        observed.rank for observed in diagnosis.free if now - context.histories[observed.rank].active_at < _BUSY_S
+    ]
+    if active and context.watchdog.patience_s is None:
+        who = format_ranks_with(active, "shows", "show")
+        signs.append(f"{who} work (CPU, disk, network, output or a child process)")
+    return signs
+
+
+def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total: int) -> Suspicion | None:
+    """Report ranks that make progress but keep others waiting. Only the collective timeout ends such a wait."""
+    culprits = diagnosis.culprits
+    waited = min((observed.quiet_s for observed in diagnosis.waiting), default=0.0)
+    in_steps = all(observed.row.phase is Phase.STEP for observed in [*culprits, *diagnosis.waiting])
+    # A wait for an evaluation or a profile that has just ended says nothing about the step.
+    waited_for_step = min(waited, *(observed.row.phase_age_s for observed in culprits))
+    is_long = waited_for_step >= max(SLOW_S, _SLOW_FACTOR * limit.seconds)
+    if diagnosis.kind not in {"not-arrived", "behind"} or not in_steps or not is_long:
+        return None
+
+    late = format_ranks_with(
+        (observed.rank for observed in culprits), "is making progress but has", "are making progress but have"
+    )
+    waiters = format_ranks(observed.rank for observed in diagnosis.waiting)
+    text = (
+        f"{waiters} of {total} ranks have waited {waited:.1f} s in "
+        f"{collective_of(diagnosis) or MEETING}; {late} not arrived{format_details(culprits)}"
+    )
+    quiet_s = min(observed.quiet_s for observed in culprits)
+    because = [
+        f"{format_ranks(observed.rank for observed in culprits)} showed progress {quiet_s:.1f} s ago",
+        "a slow rank is not treated as hung; only the collective timeout applies",
+    ]
+    return build_suspicion(context, Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
+
+
+def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
+    """Find the culprits from the GPUs' positions, or else from the hosts', and correct that for ranks in meetings.
+
+    If all ranks are stuck alike, `narrow_suspects` picks those in uninterruptible sleep or blocked on the GIL.
+    """
+    diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)
+    return narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))

@@ -1,0 +1,134 @@
+"""The input and the result of the hang detector's checks, which are in proofs.py and stall_checks.py."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import structs
+
+from zrun.core.ipc.meetings import MeetingPosition
+from zrun.decisions.events import Suspected
+from zrun.decisions.hang.observer import RankHistory
+from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank, collective_of
+from zrun.decisions.hang.signs import PROVED, classify_hang
+from zrun.decisions.hang.timeouts import Limit, Limits
+from zrun.spec.job import Watchdog
+from zrun.wire.report import Wait
+
+EXIT_WINDOW_S: Final = 5.0
+"""How long the others may stay in a collective after a rank has exited, before that proves a hang."""
+SLOW_S: Final = 10.0
+"""The minimum wait before a rank is reported as slow."""
+MEETING: Final = "a wait for all ranks"
+"""What messages call a *meeting*, one of zrun's own exchanges among the ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckContext:
+    """What a check knows besides the ranks' latest heartbeats."""
+
+    attempt: int
+    watchdog: Watchdog
+    limits: Limits
+    collective: Limit
+    """The collective timeout."""
+    histories: Mapping[int, RankHistory]
+    waiting: Mapping[int, Wait]
+    """How each stalled rank waits on purpose, if it does."""
+    meetings: Mapping[int, MeetingPosition]
+    session: bool
+    """Whether the script uses Session."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suspicion:
+    """A `Suspected` event, with what is needed to tell when it should be replaced or withdrawn."""
+
+    event: Suspected
+    culprits: frozenset[int]
+    quiet_s: Mapping[int, float]
+    """Seconds without progress, when reported, of each rank whose progress withdraws the suspicion.
+
+    These are the suspects or, after a collective timeout, the waiting ranks.
+    """
+
+    def sharper_than(self, other: "Suspicion") -> bool:
+        """Return whether this suspicion is stronger than `other`: newly timed out or proved, or of fewer ranks."""
+        if self.event.timed_out and not other.event.timed_out:
+            return True
+        return (self.event.provable and not other.event.provable) or self.culprits < other.culprits
+
+    def changes(self, other: "Suspicion") -> bool:
+        """Return whether the same suspects changed between busy and idle or slow and stalled.
+
+        A stall that has moved to or from a device or the script's own code also counts, unless `other` is proved.
+        """
+        same_suspects = self.culprits == other.culprits and self.event.provable is other.event.provable
+        slowness_changed = (self.event.kind == "slow") is not (other.event.kind == "slow")
+        moved = (self.event.on_device, self.event.own_code) != (other.event.on_device, other.event.own_code)
+        if moved and not other.event.provable:
+            return True
+        activity_changed = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
+        return same_suspects and (activity_changed or slowness_changed)
+
+    def has_progressed(self, live_ranks: Mapping[int, ObservedRank]) -> bool:
+        """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
+        if self.event.kind == "early-exit":
+            return any(
+                not observed.awaits_peers or observed.quiet_s < EXIT_WINDOW_S for observed in live_ranks.values()
+            )
+        suspects = [live_ranks[rank] for rank in self.quiet_s if rank in live_ranks]
+        if self.event.kind in {"stopped", "node-frozen"}:
+            return any(observed.row.state != "T" for observed in suspects)  # T means stopped by a signal
+        if self.event.kind == "slow":
+            # A slow rank has been making progress all along. What counts is that a waiting rank has moved.
+            return any(observed.quiet_s < SLOW_S for rank, observed in live_ranks.items() if rank not in self.culprits)
+        # A quiet time that has become shorter has started over since the report.
+        return any(
+            observed.quiet_s < self.quiet_s[observed.rank] and observed.row.state != "T" for observed in suspects
+        )
+
+
+def build_suspicion(
+    context: CheckContext,
+    diagnosis: Diagnosis,
+    text: str,
+    because: list[str],
+    confidence: str = PROVED,
+    **fields: object,
+) -> Suspicion:
+    """Turn a diagnosis into a suspicion and its event. `fields` replace those of the event."""
+    first = diagnosis.culprits[0]
+    ranks = [observed.rank for observed in diagnosis.culprits]
+    on_device = any(observed.device_stalled and observed.row.state != "T" for observed in diagnosis.culprits)
+    # The host of a stalled GPU has run ahead to a later batch. In a deadlock or mismatch with several candidates,
+    # the first rank is an arbitrary one.
+    batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
+    # For a mismatch, leave out the reasons that the text already gives.
+    if diagnosis.kind == "mismatched":
+        because = [reason for reason in because if reason not in text]
+    several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
+
+    event = Suspected(
+        attempt=context.attempt,
+        ranks=ranks,
+        kind=classify_hang(diagnosis),
+        provable=confidence == PROVED,
+        roll_call=text,
+        because=because,
+        step=first.row.step or None,
+        batch=str(first.row.batch) if first.row.batch and batch_is_evidence else None,
+        collective=collective_of(diagnosis),
+        node=None if several_nodes else first.node or None,
+        blind_s=min(observed.quiet_s for observed in [*diagnosis.culprits, *diagnosis.waiting]),
+        confidence=confidence,
+        ambiguous=diagnosis.ambiguous,
+        on_device=on_device,
+        timeout_s=context.collective.seconds,
+        # A rank `is_held` if it is in a blocking collective or a meeting, and so runs none of the script's code.
+        own_code=not context.session and any(not observed.is_held for observed in diagnosis.free),
+        sides=list(diagnosis.sides),
+    )
+
+    quiet_s = {observed.rank: observed.quiet_s for observed in diagnosis.culprits}
+    return Suspicion(structs.replace(event, **fields), frozenset(ranks), quiet_s)
