@@ -69,6 +69,7 @@ class Tracker:
         self._training = training_of(rank)
         verifier = verifier_of(rank)
 
+        # The restart: giving the script its checkpoint, getting it through its set-up, and seeing whether it resumes.
         self.handover = Handover(rank, ledger, self.entries, self._backups.folder)
         """Passes a restarted script its checkpoint."""
         # The evidence is which checkpoints this process and the others have read.
@@ -77,6 +78,7 @@ class Tracker:
         """Renames an output folder whose existence makes the set-up fail. Its `is_over` marks the end of the set-up."""
         self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.output)
         """Decides whether the script has loaded its checkpoint. It may first take a few steps, a *warm-up*."""
+
         # The check of the restored state and the count of steps both depend on what the script has loaded.
         verifier.follow_script_saves(evidence.references, self.resumption, self.paused)
         optimizer_steps_of(rank).follow_resume(self.resumption)
@@ -84,6 +86,7 @@ class Tracker:
         """Follows the files of a script whose steps zrun cannot count."""
         self._training.protection.has_loaded = self._has_loaded
 
+        # The training: recording the new saves, and protecting the earlier ones.
         run = RunFolder(run_dir.resolve())
         self.ignored = [run.audit, run.batches]
         """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
