@@ -36,7 +36,8 @@ DEADLINE_S = 120.0
 PROGRAM = """
 import os, sys
 from pathlib import Path
-from zrun.coordinator.main import CoordinatorConfig, run_coordinator
+from zrun.coordinator.config import CoordinatorConfig
+from zrun.coordinator.main import run_coordinator
 kind, home, port, linger, *tls = sys.argv[1:]
 config = CoordinatorConfig(
     **{kind: Path(home)}, port=int(port), linger_s=float(linger), tls=tuple(map(Path, tls)) or None,

@@ -9,6 +9,7 @@ from tests.support.coordinator.world import block, world
 
 from zrun.coordinator import quiet_nodes, recovery
 from zrun.coordinator.api.agents import handle_frame, join, leave
+from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.record import parse_timestamp
@@ -170,7 +171,7 @@ def test_replaying_the_journal_gives_the_same_job_and_repeats_no_event(world: An
     one.job = one.cluster.jobs["toy-0001"]
     assert one.job.views.verdict() == before
     assert one.cluster.book.nodes["n1"].jobs["toy-0001"].run.attempt == 1
-    one.cluster.begin()
+    startup.begin(one.cluster)
     one.link = one.connect()
     assert kinds(one.say(**fields)) == [NodeHeard]
     assert one.say(**fields) == []
@@ -572,8 +573,8 @@ def test_a_resume_does_not_start_on_an_agent_that_was_last_heard_by_an_earlier_c
     one.cluster = one.fresh()
     for entry in one.journal.entries:
         one.cluster.replay(entry)
-    one.cluster.rebuilt(len(one.journal.entries))
-    one.cluster.begin()
+    startup.finish_replay(one.cluster, len(one.journal.entries))
+    startup.begin(one.cluster)
     job = one.cluster.jobs["toy-0001"]
     one.cluster.emit(job.id, Command("resume", who="launch", options={"step": 2}))
     assert NodeHeard not in kinds(one.pass_time(1))

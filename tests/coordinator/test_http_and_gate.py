@@ -15,8 +15,9 @@ from tests.support.coordinator.site import AGENTS, HERE, TOKEN, Site, line, rout
 
 from zrun.coordinator.api.gateway import Gateway
 from zrun.coordinator.api.stream import EVERY_S, ChangeFeed
+from zrun.coordinator.config import CoordinatorConfig
 from zrun.coordinator.embedded import submit_embedded
-from zrun.coordinator.main import CoordinatorConfig, run_coordinator
+from zrun.coordinator.main import run_coordinator
 from zrun.coordinator.server.auth import OPEN_PATHS, is_loopback
 from zrun.coordinator.server.http import bind, read_token
 from zrun.coordinator.server.tokens import Keys

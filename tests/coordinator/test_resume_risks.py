@@ -4,7 +4,8 @@ import pytest
 from tests.decisions.playbook import After, asks, ended, fails, goes_on, heard, killed, running, spec_of
 from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 
-from zrun.agent.decisions.state import AttemptRecord
+from zrun.agent.decisions.attempt.rank_events import apply_rank_event
+from zrun.agent.decisions.attempt.record import AttemptRecord
 from zrun.cli.output.attempt_text import format_origin
 from zrun.decisions.events import AttemptStarted, RiskReported
 from zrun.decisions.views.status import verdict_view
@@ -18,8 +19,8 @@ STRICT = spec_of(checkpoint=Checkpoint(strict=True))
 def test_the_agent_bounds_the_number_and_length_of_risks():
     record = AttemptRecord()
     for code in ["frequent"] * 100 + [f"rare-{n}" for n in range(100)]:
-        record.apply_rank_event(
-            0, {"kind": "resume-risk", "code": code, "what": f"{len(record.resume_risks)} " * 5000}, 0.0
+        apply_rank_event(
+            record, 0, {"kind": "resume-risk", "code": code, "what": f"{len(record.resume_risks)} " * 5000}, 0.0
         )
     assert len(record.resume_risks) == MAX_RISKS
     assert sum(risk.code == "frequent" for risk in record.resume_risks) == MAX_PER_CODE
@@ -87,9 +88,9 @@ def test_another_training_is_killed_before_its_first_step_and_leaves_no_risk_to_
 def test_a_resume_is_verified_if_all_was_compared_and_no_rank_found_a_difference(weights, parts, codes, words):
     record = AttemptRecord()
     for rank, equal in enumerate(weights):
-        record.apply_rank_event(rank, {"kind": "weights-checked", "equal": equal}, 0.0)
+        apply_rank_event(record, rank, {"kind": "weights-checked", "equal": equal}, 0.0)
     for part in parts.split():
-        record.apply_rank_event(0, {"kind": "state-checked", "part": part}, 0.0)
+        apply_rank_event(record, 0, {"kind": "state-checked", "part": part}, 0.0)
     play = fails(running(), 1, killed(1)).given(After(5), heard("a", "running", 2))
     play.given(*(RiskReported(2, ResumeRisk(code, "it differs")) for code in codes))
     play.given(AttemptStarted(2, 21, 20, verified=record.resume_verified, agreed=sorted(record.resume_agreed)))

@@ -14,6 +14,7 @@ from tests.simulation.loggers import make_log
 from tests.simulation.world import BrokenInvariantError
 
 from zrun.coordinator.api.agents import handle_frame, join, leave
+from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import send_command, submit_job
 from zrun.coordinator.jobs.clock import SWEEP_S, MachineClock, SilenceClock
@@ -190,8 +191,8 @@ class SimulatedCluster:
         self.sweep = Sweep(self.cluster, lambda: self.now, lambda: self.wall, lambda: self.now)
         for entry in self.journal.entries:
             self.cluster.replay(entry)
-        self.cluster.rebuilt(len(self.journal.entries))
-        self.cluster.begin()
+        startup.finish_replay(self.cluster, len(self.journal.entries))
+        startup.begin(self.cluster)
         self.commit()
         for node in self.nodes.values():
             if node.heard:

@@ -20,7 +20,7 @@ _MODULES = {
     "trainer": (
         "transformers.trainer",
         "zrun.integrations.hf.driver",
-        "zrun.integrations.hf.hooks",
+        "zrun.integrations.hf.installers",
         "zrun.integrations.hf.train_call",
     ),
     "session": ("zrun.state.session.session", "zrun.state.snapshot.rank_files"),

@@ -10,7 +10,8 @@ journal. The decisions themselves are made in zrun.decisions. Start with cluster
     journal/            the log of events, in SQLite or PostgreSQL
     api/                the agents' WebSocket, and the HTTP routes of the command line and the dashboard
     server/             the socket, authentication, and the limits on requests
-    main.py             the process, whose background tasks loop.py starts
+    main.py             the process, with its config.py and logger.py
+    leader.py           assembles the components; loop.py starts their tasks, and final_saves.py delays the exit
     recovery.py         rebuilds the cluster from the journal
     commands.py         checks and journals submissions, and commands such as stop
     timers.py           the periodic checks, which include watchdog.py, slowness.py, stop_deadline.py,

@@ -10,6 +10,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
+from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.embedded import forget_resume, submit_embedded
 from zrun.coordinator.jobs.clock import SWEEP_S
@@ -84,7 +85,7 @@ async def run_cluster(
         )
     )
 
-    cluster.begin()
+    startup.begin(cluster)
     # A job may have finished while no coordinator was running.
     finished = recover_at_startup(cluster)
     last_event_number = submit_embedded(cluster, embedded, just_finished=finished) if embedded is not None else 0

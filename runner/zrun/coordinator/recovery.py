@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.journal_damage import replay_isolating_damage
 from zrun.coordinator.jobs.saved_state import AFTER_END_S, EVENTS_PER_SAVE, decode_state, encode_state, schema_hash
@@ -31,7 +32,7 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
         saved_states = []
 
     for n, saved_state in saved_states:
-        cluster.restore(n, saved_state)
+        startup.restore_job(cluster, n, saved_state)
 
     if cluster.scheduler.counted:
         # This coordinator serves many jobs, so a damaged event must cost only the jobs that it concerns.
@@ -39,7 +40,7 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
     else:  # an embedded coordinator has no other job to protect, and would submit a forgotten one again
         for entry in journal.replay():
             cluster.replay(entry)
-    cluster.rebuilt(journal.last_n)
+    startup.finish_replay(cluster, journal.last_n)
 
 
 def save_due_states(cluster: Cluster, journal: Journal) -> None:

@@ -7,7 +7,7 @@ from tests.coordinator.conftest import rows
 from tests.support.coordinator.site import site
 from tests.support.coordinator.world import World
 
-from zrun.coordinator import main as coordinator_main
+from zrun.coordinator import final_saves
 from zrun.coordinator.api.nodes import renew_lease
 from zrun.coordinator.nodes.final_reports import recover_at_startup, recover_for_new_agent
 from zrun.coordinator.server.tokens import Keys
@@ -68,10 +68,10 @@ def test_only_an_intact_report_of_the_attempts_own_agent_counts(world, boot, len
 
 @pytest.mark.parametrize("stopping", [True, False])
 def test_after_sigterm_the_coordinator_waits_only_for_stopping_jobs(world, monkeypatch, stopping):
-    monkeypatch.setattr(coordinator_main, "_FINAL_SAVE_POLL_S", 0)
+    monkeypatch.setattr(final_saves, "_FINAL_SAVE_POLL_S", 0)
 
     async def run():
-        waiting = asyncio.create_task(coordinator_main.wait_for_final_saves(world.cluster))
+        waiting = asyncio.create_task(final_saves.wait_for_final_saves(world.cluster))
         for second in range(10):
             await asyncio.sleep(0)
             world.pass_time(1.0, report={"rows": rows(6 + second)})

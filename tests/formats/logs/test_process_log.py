@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from zrun.coordinator.main import create_logger
+from zrun.coordinator.logger import create_logger
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import main as supervisor_main
 from zrun.launch.supervisor import ssh_agents

@@ -16,7 +16,7 @@ from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import Flag
-from zrun.formats.script_saves import saves
+from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.restart.script_saves import hooks, restart_args
 from zrun.restart.script_saves.option_tries import TryOutcome, next_try
 from zrun.restart.script_saves.recording import open_save
@@ -329,7 +329,7 @@ def test_zruns_own_records_are_no_part_of_a_save(start):
     run(start(1), *FOLDERS)
     assert Path("run/audit/steps-of-attempt-1").is_dir()
     start(2)
-    created = {save.id.step: save.folders for save in saves.replay(hooks.current().entries)}
+    created = {save.id.step: save.folders for save in replay_saves(hooks.current().entries)}
     assert created == {step: {Path(f"out/checkpoint-{step}").resolve()} for step in (2, 4)}
 
 

@@ -11,6 +11,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from zrun.state.resize import dealing
 from zrun.state.resize.arithmetic import Batching, SamplePosition, carry_over, count_uncertain
+from zrun.state.resize.rotation import rotate
 
 
 def of_torch(samples, ranks, rank, batch):
@@ -46,7 +47,7 @@ class Size:
 
         trained = Counter()
         for loader in self.loaders:
-            rotation = position.offset and dealing.rotate(loader, position.offset)
+            rotation = position.offset and rotate(loader, position.offset)
             for batch in list(loader.batch_sampler)[position.batches : end]:
                 trained.update(batch)
             if rotation:

@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.loggers import make_log
 
 from zrun.coordinator.api.agents import handle_frame, join
+from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import submit_job
 from zrun.coordinator.jobs.clock import SWEEP_S, MachineClock, SilenceClock
@@ -49,7 +50,7 @@ class World:
         self.folder = folder
         self.spec = JobSpec(name="toy", run=["x.py"], nproc_per_node=2, **{"restart": Restart(lease_s=3.0), **spec})
         self.cluster = self.fresh()
-        self.cluster.begin()
+        startup.begin(self.cluster)
         submit_job(self.cluster, Submitted("toy-0001", spec_to_dict(self.spec), str(folder)))
         self.job = self.cluster.jobs["toy-0001"]
         self.serial = 0

@@ -19,6 +19,7 @@ from typing import Final, assert_never
 from zrun.agent.decisions import abort, background, exit_summary, fault_snapshot, finish, snapshots, start, stop
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
+from zrun.agent.decisions.attempt.rank_events import apply_rank_event
 from zrun.agent.decisions.state import NodeState
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -194,7 +195,7 @@ class NodeMachine:
             case e.HeartbeatsRead(heartbeats):
                 self._heartbeats_read(heartbeats)
             case e.RankEventRead(rank, note):
-                state.record.apply_rank_event(rank, note, state.now)
+                apply_rank_event(state.record, rank, note, state.now)
 
             # A *member* is a rank that the script has started itself, as with mp.spawn.
             case e.MemberJoined():

@@ -20,7 +20,8 @@ from typing import Final
 
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import AwaitGpuMemory, CheckSharedDir, EndSetup, EnsureShim, StartSetup, StartTorchrun
-from zrun.agent.decisions.state import AttemptRecord, NodeState
+from zrun.agent.decisions.attempt.record import AttemptRecord
+from zrun.agent.decisions.state import NodeState
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import LaunchPlan

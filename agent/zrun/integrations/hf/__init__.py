@@ -1,6 +1,6 @@
 """The integration of transformers' Trainer. Importing it imports neither transformers nor any layer of zrun.
 
-Start with hooks.py, which lists the features and the module behind each.
+Start with installers.py, which lists the features and the module behind each. hooks.py follows Trainer's loop.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -21,7 +21,7 @@ from typing import Any, Final
 from zrun.core.errors import CheckpointError
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
-from zrun.integrations.hf import checkpoints, hooks, train_call
+from zrun.integrations.hf import checkpoints, installers, train_call
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.restart.resume.chooser import Candidate, CheckpointList, Selection, newest_first
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
@@ -59,7 +59,7 @@ class ZrunCallback(train_call.ResumingCallback):
         # Switch to the job's seed, in case zrun's scan of the script has missed that it uses this API.
         seeds.api_used()
         if (train_patches := patches.acquire(_FEATURE)) is not None:
-            hooks.install_resume(train_patches)
+            installers.install_resume(train_patches)
         self._trainer: Any = None
         self._sealed: SealedCheckpoints | None = None
         """Set only during `train()`."""

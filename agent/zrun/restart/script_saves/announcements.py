@@ -26,6 +26,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.separate_saves import narrow
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves import held_files, latest
@@ -183,7 +184,7 @@ class Announcer:
             return None
         # `replay` builds the list of saves from ledger entries.
         return next(
-            (save for save in saves.replay(self._tracker.entries) if save.id == loaded and save.state_files), None
+            (save for save in replay_saves(self._tracker.entries) if save.id == loaded and save.state_files), None
         )
 
     # How a restart would use a save
@@ -245,7 +246,7 @@ class Announcer:
 
     def _at_error(self, _error: BaseException) -> None:
         """Correct the resume point before an exception is reported, since the rank may be killed before it exits."""
-        if saves.replay(tuple(self._pending.entries)):  # the script has saved something
+        if replay_saves(tuple(self._pending.entries)):  # the script has saved something
             # Failing or stalled storage must not hold back the report of the error.
             with closing(StorageThread()) as storage, suppress(OSError):
                 storage.post(self._announce_replacement)
@@ -254,7 +255,7 @@ class Announcer:
         """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
         with self._tracker.paused():
             # Leave out the writes that zrun has undone by putting the earlier files back.
-            recorded = saves.replay(held_files.without_undone(self._tracker.ledger.read()))
+            recorded = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
             # A save is `damaged` once some of its files have been replaced or removed.
             finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
             if finished and finished[-1].damaged:
@@ -264,11 +265,11 @@ class Announcer:
         """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
         if self._rank.child:  # a forked process has inherited the exit handler
             return
-        may_have_saved = saves.replay(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
+        may_have_saved = replay_saves(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
         if not may_have_saved:
             return
 
-        recorded_saves = saves.replay(held_files.without_undone(self._tracker.ledger.read()))
+        recorded_saves = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._announce(newest.step, newest.path, is_export=newest.is_export)

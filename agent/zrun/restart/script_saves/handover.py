@@ -27,6 +27,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.restart.script_saves import cut_off_saves, latest
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.option_tries import Try, next_try
@@ -87,7 +88,7 @@ class Handover:
 
     @cached_property
     def _saves(self) -> list[saves.Save]:
-        return saves.replay(self._entries)
+        return replay_saves(self._entries)
 
     @cached_property
     def newest(self) -> Checkpoint | None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
-from zrun.state.resize import arithmetic, dealing
+from zrun.state.resize import arithmetic, dealing, rotation
 from zrun.state.resize.arithmetic import Batching, SamplePosition
 from zrun.state.resize.schedules import Lead, Schedule, find_schedules
 from zrun.watch.guard import Guard
@@ -102,7 +102,7 @@ class Resizer:
             return
 
         if self.position.offset:
-            self._rotation = dealing.rotate(loaders[0], self.position.offset)
+            self._rotation = rotation.rotate(loaders[0], self.position.offset)
         for schedule, lead in zip(self._schedules, self._leads, strict=False):
             schedule.lead = None if lead is None else Lead(*lead)
 

@@ -7,13 +7,6 @@ ZrunCallback is for Trainer and Lightning, and Resumable for Accelerate. This is
 - It derives random numbers from (seed, rank, step), because a framework's checkpoint has no generators of loader
   workers. With `rng: stream`, random state is left to the framework.
 - It restores what the checkpoint omits, and has the framework save when zrun requests that.
-
-A seal also holds these `facts`:
-
-    "seed"         the seed from which the random numbers derive
-    "arrivals"     the layout of DDP's buckets for each model, which affects the rounding of gradients
-    "ranks"        what each rank has passed to `saved`, such as its position in the data
-    "rank_files"   the digest of each rank's file of module flags and non-persistent buffers, or None
 """
 
 import functools
@@ -21,23 +14,21 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from zrun.core import env
-from zrun.core.errors import CheckpointError, UnreadableError
 from zrun.core.field_effects import Script
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, StopKind
-from zrun.core.storage import reads
 from zrun.formats.checkpoint import seal
 from zrun.formats.checkpoint.seal import Seal
-from zrun.restart.resume import chooser, rank_files, renamed_weights
+from zrun.restart.resume import chooser, renamed_weights
 from zrun.restart.resume.chooser import CheckpointList, DefectCheck, Selection
-from zrun.restart.resume.model_changes import NOT_RESTORED, ModelChanges
+from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.extra_saves import extra_saves_of
@@ -45,22 +36,15 @@ from zrun.restart.verify.verification import verifier_of
 from zrun.state.components import rng
 from zrun.state.components.ddp_buckets import BucketOrder
 from zrun.state.loaders.batch_seeding import get_seeder
+from zrun.state.resume.model_extras import ModelExtras, RankFileOutcome
 from zrun.state.resume.sealed_choice import select_checkpoint
 from zrun.watch.errors.phases import in_phase
-from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
-
-
-class _RankFile(NamedTuple):
-    """The outcome of writing a rank's module flags and buffers. Both fields are None if it needs no file."""
-
-    digest: str | None = None
-    error: str | None = None
 
 
 class SealedCheckpoints(Saver):
@@ -86,19 +70,19 @@ class SealedCheckpoints(Saver):
         self.world_size = dist.get_world_size() if distributed else 1
         # A `lasting` connection stays open when an error in zrun's own saving disconnects the ranks.
         self.consensus = Consensus(self.rank, self.world_size, lasting=True)
+
         self.seed = 0
         self.derived = self.context.settings.rng == "derived"
         """Whether zrun seeds each epoch and step."""
         script_kinds_of(self.context).add(Script.SEALED)
         self._seeder = get_seeder()
         """Seeds and skips the batches of DataLoaders."""
+
         self._training = training_of(self.context)
         self._bucket_orders: list[BucketOrder] = []
         self._sealed_step: int | None = None
         """The job's step of the newest sealed checkpoint."""
-        self._models: list[ModelChanges] = []
-        """For each model, the tracker of its module flags, such as `requires_grad`, and its non-persistent buffers."""
-        self._guard = Guard("saving of module flags and non-persistent buffers", self.context.warn)
+        self._model_extras = ModelExtras(self.context, self.rank)
 
     # Resume
 
@@ -132,18 +116,9 @@ class SealedCheckpoints(Saver):
         self.seed = int(facts.get("seed", seed))
 
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
-        """Restore DDP's buckets, and return the metadata in the seal. Call after loading, before the first step."""
+        """Restore DDP's buckets, and return the `facts` that `saved` has put in the seal. Call after loading."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
-        self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
-        saved_buckets = facts.get("arrivals", [])
-        for index, order in enumerate(self._bucket_orders):
-            # `resume` restores the layout. Like `obstacle`, it returns the reason if a resume cannot be exact.
-            why_inexact = [order.obstacle()]
-            if index < len(saved_buckets):
-                why_inexact.append(order.resume(saved_buckets[index]))
-            for reason in filter(None, why_inexact):
-                self.warn(reason)
-
+        self._restore_buckets(models, facts.get("arrivals", []))
         if chosen.seal is not None and chosen.seal.world_size != self.world_size:
             self.warn(
                 f"saved by {chosen.seal.world_size} ranks, resumed by {self.world_size}: the framework decides "
@@ -154,34 +129,23 @@ class SealedCheckpoints(Saver):
             self._training.add_saver(self)
         return facts
 
+    def _restore_buckets(self, models: list[Any], saved_buckets: list[Any]) -> None:
+        """Give each DDP model its saved layout of buckets, which affects the rounding of gradients."""
+        self._bucket_orders = [BucketOrder(model) for model in models if isinstance(model, DistributedDataParallel)]
+        for index, order in enumerate(self._bucket_orders):
+            # `resume` restores the layout. Like `obstacle`, it returns the reason if a resume cannot be exact.
+            why_inexact = [order.obstacle()]
+            if index < len(saved_buckets):
+                why_inexact.append(order.resume(saved_buckets[index]))
+            for reason in filter(None, why_inexact):
+                self.warn(reason)
+
     def track_models(self, chosen: Selection, models: Callable[[], list[ModelChanges]]) -> None:
         """Restore the module flags and buffers that the framework's checkpoint omits, and save them from now on.
 
         Call it after `begin`. `models` creates their trackers. If that fails with nothing to restore, zrun only warns.
         """
-        digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
-        # After a resume on more ranks, the added ones share the files of the earlier ones.
-        saving_rank = self.rank % len(digests) if digests else 0
-        if chosen.path is None or not digests or digests[saving_rank] is None:
-            with self._guard:
-                self._models = models()
-            return
-
-        # There is state to restore, so the guard must not turn an error into a warning.
-        self._models = models()
-        try:
-            # `insist` retries a failed read once, and then raises UnreadableError, which ends the attempt.
-            saved = reads.insist(
-                chosen.path, functools.partial(rank_files.read, chosen.path, saving_rank, digests[saving_rank])
-            )
-        except UnreadableError:
-            raise
-        except (OSError, CheckpointError) as error:
-            message = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
-            self.context.report_risk(NOT_RESTORED, message, "Copy the hidden .zrun-rank files along with a checkpoint.")
-            return
-        for model, changes in zip(self._models, saved, strict=True):
-            model.restore(changes)
+        self._model_extras.track(chosen, models)
 
     def note(self, chosen: Selection, step: int, total: int | None) -> None:
         """Report the resume step to the agent."""
@@ -217,7 +181,7 @@ class SealedCheckpoints(Saver):
         """Stop seeding and tracking after the training loop."""
         if self._seeder is not None:
             self._seeder.off()
-        self._models = []
+        self._model_extras.forget_models()
         self._bucket_orders = []
         verifier_of(self.context).use_model(None)
         self._training.remove_saver(self)
@@ -270,7 +234,7 @@ class SealedCheckpoints(Saver):
         Args:
             checkpoint: The file or directory.
             step: The framework's step number.
-            own: A JSON value to store for this rank.
+            own: A JSON value to store for this rank, such as its position in the data.
             writer: Whether this rank writes the seal. Set it on one rank per file system.
             started_at: The monotonic time at which the save started.
 
@@ -278,13 +242,14 @@ class SealedCheckpoints(Saver):
         with in_phase(self.context, Phase.SAVE):
             facts = {
                 "seed": self.seed,
-                "arrivals": [order.state() for order in self._bucket_orders],
+                "arrivals": [order.state() for order in self._bucket_orders],  # the layout of DDP's buckets
                 "ranks": self.consensus.gather(own),
             }
-            files = [_RankFile(*fields) for fields in self.consensus.gather(self._write_rank_file(checkpoint))]
+            files = [RankFileOutcome(*fields) for fields in self.consensus.gather(self._model_extras.write(checkpoint))]
             if any(file.digest for file in files):
                 facts["rank_files"] = [file.digest for file in files]
 
+            # Seal only if every rank has written its file, and then tell all ranks the outcome.
             local_error = files[self.rank].error
             sealed = None
             if writer and not any(file.error for file in files):
@@ -296,9 +261,7 @@ class SealedCheckpoints(Saver):
 
         all_errors = [text for text, _ in rank_outcomes if text is not None]
         if all_errors:
-            text = "; ".join(all_errors)
-            self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
-            self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
+            self._report_unsealed(checkpoint, step, all_errors)
             return
 
         if self.rank == 0 and sealed is not None:
@@ -306,19 +269,15 @@ class SealedCheckpoints(Saver):
         if any(is_sealed for _, is_sealed in rank_outcomes):
             self._sealed_step = self._training.step
 
-    def _write_rank_file(self, checkpoint: Path) -> _RankFile:
-        changes = [self._guard.wrap(model.capture)() or {} for model in self._models]
-        if not any(changes):
-            return _RankFile()
-        try:
-            return _RankFile(digest=rank_files.write(checkpoint, self.rank, changes))
-        except OSError as error:
-            return _RankFile(error=str(error))
-
     def _write_seal(self, checkpoint: Path, step: int, facts: dict[str, Any]) -> Seal:
         job = env.get(env.JOB) or "local"
         attempt = self.context.attempt
         return seal.close(checkpoint, job=job, attempt=attempt, step=step, world_size=self.world_size, facts=facts)
+
+    def _report_unsealed(self, checkpoint: Path, step: int, errors: list[str]) -> None:
+        text = "; ".join(errors)
+        self.context.note(RankEventKind.SAVE_FAILED, step=step, error=text, path=str(checkpoint), disk_full=False)
+        self.warn(f"cannot write checksums for {checkpoint.name}, so it cannot be verified later: {text}")
 
     def _report_saved(self, checkpoint: Path, sealed: Seal, started_at: float) -> None:
         seconds = time.monotonic() - started_at

@@ -22,7 +22,7 @@ from zrun.coordinator.api import errors
 from zrun.coordinator.api.app import login_router
 from zrun.coordinator.api.dashboard import MAX_WATCHED_JOBS
 from zrun.coordinator.archive import ArchivedRun
-from zrun.coordinator.main import create_logger
+from zrun.coordinator.logger import create_logger
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, AuthMiddleware
 from zrun.coordinator.server.body_limit import limit_body
 from zrun.coordinator.server.event_stream import Events, EventStream, event

@@ -6,7 +6,7 @@ to the first of these that applies:
 1. The agents' WebSocket.
 2. The gateway of a nested job, if the request is for one. Each torchrun in a job's shell script is such a *launch*.
 3. The few routes that the launching command needs, such as status and stop (launch_routes.py).
-4. The FastAPI application. The request sets `wanted`, and waits until main.py has built that and called `mount`.
+4. The FastAPI application. The request sets `wanted`, and waits until loading.py has built that and called `mount`.
 """
 
 import asyncio
@@ -55,8 +55,8 @@ class LockedOut:
 class Gateway:
     """Serves agents and launches at once, and holds other requests back until the full API has been imported.
 
-    That import is slow, so main.py makes it in a thread: at the start or, in an embedded coordinator, once `wanted` is
-    set. `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
+    That import is slow, so loading.py makes it in a thread: at the start or, in an embedded coordinator, once `wanted`
+    is set. `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
     """
 
     def __init__(

@@ -713,7 +713,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-resume",
         modules=_TRAINER,
-        installer="integrations.hf.hooks:install_resume",
+        installer="integrations.hf.installers:install_resume",
         without="a restarted Trainer resumes only if the script tells it to",
         hooks=(
             *_TRAIN,
@@ -734,7 +734,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-retention",
         modules=_TRAINER,
-        installer="integrations.hf.hooks:install_retention",
+        installer="integrations.hf.installers:install_retention",
         without="an extra save counts towards `save_total_limit`",
         hooks=(
             Hook("sort_checkpoints", _LEAVES_OUT_EXTRA, required=False, versions=">=5.27"),
@@ -747,7 +747,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-steps",
         modules=_TRAINER,
-        installer="integrations.hf.hooks:install_steps",
+        installer="integrations.hf.installers:install_steps",
         without="Trainer's steps and phases are detected as in plain torch",
         hooks=(
             *_hooks(
@@ -767,7 +767,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-engine",
         modules=_TRAINER,
-        installer="integrations.hf.hooks:install_engine",
+        installer="integrations.hf.installers:install_engine",
         without="Trainer resumes only from its own checkpoints, and a stop or preemption saves nothing",
         hooks=(
             Hook("Trainer.set_initial_training_values", "Gives Trainer the saved epoch and batch"),
@@ -793,7 +793,7 @@ _LIBRARIES: Final = (
     Feature(
         "trainer-metrics",
         modules=_TRAINER,
-        installer="integrations.hf.hooks:install_metrics",
+        installer="integrations.hf.installers:install_metrics",
         without="Trainer's logs are not recorded, a non-finite loss is not noticed, and no step is skipped",
         hooks=(
             Hook("CallbackHandler.on_log", "Records the logged values"),

@@ -7,12 +7,6 @@ blame a rank that only waits in a meeting. stall_checks.py has `consider_meeting
     in a meeting    in the script's code                          rank 1 has not arrived
     in a meeting    in another meeting                            mismatched: each waits for the other
     in a meeting    in a collective that rank 0 has not entered   mismatched, likewise
-
-A mismatch proves a hang only if all ranks have completed the same number of meetings. A `MeetingPosition` has that
-number, and the `channel` that identifies the rank's current meeting, or 0 if it is in none that is counted.
-
-A rank's `standings` are its newest collective in each process group, the most recent last. It is `blocked` if it waits
-in a meeting, in a collective or for a stalled GPU.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,7 +27,11 @@ _SETTLED_S: Final = 5.0
 def consider_meetings(
     diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]
 ) -> Diagnosis:
-    """Return a proved mismatch if there is one. Otherwise, move the blame from ranks in a meeting to absent ranks."""
+    """Return a proved mismatch if there is one. Otherwise, move the blame from ranks in a meeting to absent ranks.
+
+    `positions` says how many meetings each rank has `completed`. Its `channel` identifies the rank's current meeting,
+    and is 0 if the rank is in none that is counted.
+    """
     in_meeting = [observed for observed in live_ranks if observed.row.meeting]
     if not in_meeting:
         return diagnosis
@@ -45,18 +43,24 @@ def consider_meetings(
     # The diagnosis stands if no rank is absent, or if it blames only absent ranks anyway.
     if len(in_meeting) == len(live_ranks) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
         return diagnosis
+    return _reconsider_blame(diagnosis, live_ranks)
 
-    # Nothing is proved, but the diagnosis blames a rank in a meeting. Turn to the ranks that are absent from it.
+
+def _reconsider_blame(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> Diagnosis:
+    """Correct a diagnosis that blames a rank in a meeting, although that rank is waiting for absent ones.
+
+    A rank is `blocked` if it waits in a meeting, in a collective or for a stalled GPU.
+    """
     absent = [observed for observed in live_ranks if not observed.row.meeting]
-    culprits = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
-    ahead = [observed for observed in absent if observed.blocked]
-    if ahead and not culprits:
-        # All the blamed ranks are in the meeting, while others are blocked outside it. They seem to wait for each
-        # other.
-        return _diagnose_skipped_collective(live_ranks, ahead, diagnosis.culprits)
+    absent_and_blamed = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
+    absent_and_blocked = [observed for observed in absent if observed.blocked]
+    if absent_and_blocked and not absent_and_blamed:
+        # The ranks inside and outside the meeting seem to wait for each other, though that is not proved.
+        return _diagnose_skipped_collective(live_ranks, ahead=absent_and_blocked, skipped=diagnosis.culprits)
 
-    # Prefer the culprits that wait for nothing, then any culprit outside the meeting, then all absent ranks.
-    culprits = [culprit for culprit in culprits if not culprit.blocked] or culprits or absent
+    # A rank that waits for nothing is the likeliest cause.
+    not_waiting = [culprit for culprit in absent_and_blamed if not culprit.blocked]
+    culprits = not_waiting or absent_and_blamed or absent
     if culprits[0].device_stalled:
         return Diagnosis.among(live_ranks, "device-stuck", culprits)
     return Diagnosis.among(live_ranks, "behind" if culprits[0].blocked else "not-arrived", culprits)
@@ -103,6 +107,7 @@ def _prove_skipped_collective(
     if not in_meeting or not all(observed.recorded for observed in live_ranks):
         return None
     reached = _find_least_sequences(in_meeting)
+    # If a rank in the meeting has finished its training, it will join no collective of a later step.
     last_step = min(
         (observed.row.step for observed in in_meeting if observed.own_phase == AFTER_TRAINING), default=None
     )
@@ -122,6 +127,7 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
     """Return, for each process group of these ranks, the newest collective that all of them have entered."""
     least: dict[int, int] = {}
     for observed in ranks:
+        # A rank's `standings` are its newest collective in each process group, the most recent last.
         for standing in observed.standings:
             # The heartbeat keeps only the last RING_SLOTS collectives, and reports a group without any of them at 0.
             is_forgotten = not standing.sequence and observed.row.coll_seq > RING_SLOTS
@@ -133,8 +139,7 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
 def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: int | None) -> GroupPosition | None:
     """Return the collective that certainly keeps a rank from the meeting, or None.
 
-    `last_step` is set if a rank in the meeting has finished its training with that step. That rank will never join a
-    collective of a later step.
+    `last_step` is set if a rank in the meeting has finished its training with that step.
     """
     if observed.row.meeting or not observed.standings:
         return None

@@ -9,11 +9,9 @@ After every event, machine.py calls the function of the job's stage, which retur
     STOPPING, RENEWING   `advance_stopping`   the ranks save and stop, for a requested stop or restart
 
 `conclude` ends the job, after its newest snapshot has been written to disk. An incident's *verdict* is its root cause,
-which `update_verdict` computes from the evidence so far. `job.spent` has the used restart budgets and past failures.
+which `update_verdict` computes from the evidence so far.
 """
 
-from zrun.core.diagnosis.failure import Failure
-from zrun.core.states import FaultClass
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
@@ -24,23 +22,19 @@ from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.persist import conclude
 from zrun.decisions.job.progress import record_progress
-from zrun.decisions.job.recovery.batch_quarantine import (
-    describe_effect,
-    failed_in_step,
-    frame_of,
-    step_before_lifted,
-    step_to_pass,
-    strike_key,
+from zrun.decisions.job.recovery.bad_data import (
+    clear_data_of_blame,
+    count_batch_failure,
+    lift_quarantine,
+    quarantine_data,
 )
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
-from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
 from zrun.decisions.job.recovery.resume_point import describe_final_save
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF
-from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Outcome
-from zrun.decisions.policy import Policy
+from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Outcome
 from zrun.decisions.transitions import Stage
 
 STOP = "stop"
@@ -90,11 +84,7 @@ def advance_stopping(context: EventContext) -> None:
     if not all_down(job):
         return
 
-    # The open incident may be an earlier attempt's, or only a suspected hang. Neither has ended this attempt.
-    incident = job.open_incident
-    own_incident = None
-    if incident is not None and incident.attempt == attempt.number and not incident.suspicion:
-        own_incident = incident
+    own_incident = _incident_of(job, attempt)
     # zrun itself has requested this stop, because a rank reported that a resume was or would be wrong.
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
@@ -105,15 +95,9 @@ def advance_stopping(context: EventContext) -> None:
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
     _close_attempt(context, attempt, outcome, own_incident)
 
-    remarks = []
-    silent_nodes = [node.name for node in members(job) if node.silent]
-    if silent_nodes:
-        remarks.append(f"{', '.join(silent_nodes)} did not answer, so its workers may still be alive")
-    # An incident without a verdict is a node's announced departure, which is the request or part of it.
-    if own_incident is not None and own_incident.verdict is not None:
-        remarks.append(f"meanwhile {own_incident.headline}")
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
-    conclusion = Conclusion(stage, request.why, describe_final_save(job, attempt), tuple(remarks))
+    remarks = _remarks_on_stop(job, own_incident)
+    conclusion = Conclusion(stage, request.why, describe_final_save(job, attempt), remarks)
 
     if job.stage is Stage.RENEWING:
         if own_incident is None:
@@ -122,6 +106,26 @@ def advance_stopping(context: EventContext) -> None:
         return
     job.timed_out = request.timed_out
     conclude(context, conclusion, at_once=request.by_force)
+
+
+def _incident_of(job: Job, attempt: AttemptRecord) -> Incident | None:
+    """Return the open incident, unless it is an earlier attempt's, or only a suspected hang."""
+    incident = job.open_incident
+    if incident is not None and incident.attempt == attempt.number and not incident.suspicion:
+        return incident
+    return None
+
+
+def _remarks_on_stop(job: Job, own_incident: Incident | None) -> tuple[str, ...]:
+    """Say what has gone wrong during a requested stop."""
+    remarks = []
+    silent_nodes = [node.name for node in members(job) if node.silent]
+    if silent_nodes:
+        remarks.append(f"{', '.join(silent_nodes)} did not answer, so its workers may still be alive")
+    # An incident without a verdict is a node's announced departure, which is the request or part of it.
+    if own_incident is not None and own_incident.verdict is not None:
+        remarks.append(f"meanwhile {own_incident.headline}")
+    return tuple(remarks)
 
 
 def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outcome, incident: Incident | None) -> None:
@@ -143,43 +147,12 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
 
 def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
     """Record a restart decision, apply it to the budgets, the data and the nodes, and then restart or fail."""
-    job = context.job
-    verdict = incident.verdict
-    if verdict is None:
+    if incident.verdict is None:
         return
 
-    incident.decision = decision.reason
-    incident.hint = decision.hint
-    incident.waited = decision.waits
-    incident.first_incident = decision.first_incident
-    # The error has turned out to be a bug, which first showed in that earlier incident.
-    if decision.first_incident is not None:
-        _clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
-    if not decision.restart and (not decision.hint or context.spec.observe):
-        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
-
-    _count_batch_failure(context, attempt, incident)
-    # If ranks were moved off a suspect node and have failed in the same way, that node is taken back.
-    check_failure_followed(context, verdict)
-    if decision.restart:
-        # After an exception, the retry saves just before the step that has failed.
-        job.spent.save_at = step_to_save(job, incident)  # before `charge` replaces the last failure's signature
-    charge(job, attempt, verdict, decision)
-    for node in decision.exclude:
-        exclude(context, node, f"incident {incident.number} ({incident.fault})")
-
-    _lift_quarantine(context, decision.lift)
-    if decision.quarantine and verdict.failure is not None:
-        _quarantine_data(context, attempt, incident, decision.quarantine)
-
-    # In this range of steps, the retry waits for the GPU, so that a device error shows in the step that causes it.
-    if decision.sync_steps is not None:
-        context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
-    # These nodes were new to the job, and could not start it.
-    for node in decision.unfit:
-        job.nodes[node].unfit = incident.headline
-        context.actions.append(RecordNodeFault(node, incident.headline, context.number))
-
+    _explain_decision(context, incident, decision)
+    _account_for_fault(context, attempt, incident, decision)
+    _prepare_retry(context, attempt, incident, decision)
     context.record("decision", incident=incident.number, restart=decision.restart, reason=decision.reason)
     context.update_incident(incident)
 
@@ -193,78 +166,52 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     request_node_check(context, attempt, incident)
 
 
-def _lift_quarantine(context: EventContext, batches: tuple[str, ...]) -> None:
-    """Take back batches that were left out as bad data, because the error has come again without them."""
+def _explain_decision(context: EventContext, incident: Incident, decision: Decision) -> None:
+    """Put the decision's reason into the incident, with advice for the user."""
     job = context.job
-    # If a framework has skipped step 50 in vain, the resume goes back to step 49, so that it trains on that data.
-    job.step_before_lifted = step_before_lifted(job, batches)
-    for batch in batches:
-        job.quarantined.remove(batch)
-        job.quarantine_lifted.append(batch)
-        context.record("quarantine-lifted", batch=batch)
+    incident.decision = decision.reason
+    incident.hint = decision.hint
+    incident.waited = decision.waits
+    incident.first_incident = decision.first_incident
+    # The error has turned out to be a bug, which first showed in that earlier incident.
+    if decision.first_incident is not None:
+        clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
+    if not decision.restart and (not decision.hint or context.spec.observe):
+        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
 
 
-def _quarantine_data(
-    context: EventContext, attempt: AttemptRecord, incident: Incident, entries: tuple[str, ...]
-) -> None:
-    """Leave these batches or samples out of later attempts, and classify the fault as POISON, which means bad data."""
+def _account_for_fault(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
+    """Count the fault in `job.spent`, which has the used restart budgets and the past failures."""
     job = context.job
-    assert incident.verdict is not None
-    failure = incident.verdict.failure
-    assert failure is not None
+    verdict = incident.verdict
+    assert verdict is not None
 
-    # A batch that runs out of memory is too large, not bad. Before V3, it counted as poison too.
-    if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
-        incident.fault = FaultClass.POISON
-    job.quarantined += entries
-    # The skip has not helped if an error with this signature comes again before this step is completed.
-    job.spent.poison_frame = frame_of(job, failure)
-    job.spent.poison_step = step_to_pass(job, failure, entries)
-    job.spent.poison_attempt = attempt.number
-
-    for entry in entries:
-        if description := _describe_skip(entry, failure):
-            job.skipped_data[entry] = description
-        context.record("quarantined", batch=entry, rank=incident.verdict.rank)
+    count_batch_failure(context, attempt, incident)
+    # If ranks were moved off a suspect node and have failed in the same way, that node is taken back.
+    check_failure_followed(context, verdict)
+    if decision.restart:
+        # After an exception, the retry saves just before the step that has failed.
+        job.spent.save_at = step_to_save(job, incident)  # before `charge` replaces the last failure's signature
+    charge(job, attempt, verdict, decision)
 
 
-def _describe_skip(entry: str, failure: Failure) -> str:
-    """Name the samples of a step or batch that is left out, if they are known."""
-    cause = f"in which rank {failure.rank} {describe_effect(failure)}"
-    if failure.step_data is not None:  # Trainer or Lightning, which skips a whole step
-        return f"step {failure.step}, {cause} on {failure.step_data}"
-    if failure.data is not None and entry == failure.batch:
-        return f"batch {entry} at step {failure.step}, {cause} on {failure.data['samples']}"
-    return ""
+def _prepare_retry(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
+    """Change the nodes and the data of later attempts. Most decisions ask for none of this."""
+    job = context.job
+    verdict = incident.verdict
+    assert verdict is not None
 
+    for node in decision.exclude:
+        exclude(context, node, f"incident {incident.number} ({incident.fault})")
 
-def _clear_data_of_blame(context: EventContext, first: Incident) -> None:
-    """Reclassify the incidents of an error that was taken for bad data, and has turned out to be a bug."""
-    for incident in context.job.incidents[first.number - 1 :]:
-        verdict = incident.verdict
-        # `same_as` is the error's signature. The verdict still has the class from before the data was blamed.
-        if (
-            incident.fault is FaultClass.POISON
-            and verdict
-            and first.verdict
-            and verdict.same_as == first.verdict.same_as
-        ):
-            incident.fault = verdict.fault
-            context.update_incident(incident)
+    lift_quarantine(context, decision.lift)
+    if decision.quarantine and verdict.failure is not None:
+        quarantine_data(context, attempt, incident, decision.quarantine)
 
-
-def _count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
-    """Count a strike against the batch on which the attempt has failed, if that batch can be the cause.
-
-    A batch with enough strikes is left out of later attempts.
-    """
-    failure = incident.verdict.failure if incident.verdict is not None else None
-    if (
-        failure is not None
-        and incident.fault not in {FaultClass.HARDWARE, FaultClass.REFUSAL}
-        and may_blame_data(incident, failure)
-        and failed_in_step(context.job, attempt, failure)
-    ):
-        key = strike_key(context.job, failure)
-        strikes = context.job.spent.batch_strikes
-        strikes[key] = strikes.get(key, 0) + 1
+    # In this range of steps, the retry waits for the GPU, so that a device error shows in the step that causes it.
+    if decision.sync_steps is not None:
+        context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
+    # These nodes were new to the job, and could not start it.
+    for node in decision.unfit:
+        job.nodes[node].unfit = incident.headline
+        context.actions.append(RecordNodeFault(node, incident.headline, context.number))

@@ -3,7 +3,7 @@
 The ranks record the script's file operations, so that a restart can find the newest complete save:
 
 - `ledger` is that record, and `file_types` classifies the files in it.
-- `history` derives which files exist, and `saves` groups them into saves.
+- `history` derives which files exist, and `save_replay` groups them into the records of `saves`.
 - `separate_saves` finds the checkpoint among several saves of one step.
 - `kept_files` and `output_folders` move files out of the script's way, and back.
 """

@@ -1,12 +1,7 @@
-"""Follows the script as it reads, writes, moves and deletes files, and backs up what a restart must not lose.
+"""Follows the script as it reads, writes, moves and deletes files.
 
-An operation is reported just before it happens, so the file that it destroys can still be kept. That is done for:
-
-- an earlier attempt's log, and also its save unless this attempt has resumed;
-- a save that the set-up deletes, which moves back if zrun then restores its own state;
-- the last save with a finite loss, while the loss is not finite.
-
-The methods `_write`, `_move` and `_remove` follow the operations, and the `_keep_*` methods make the backups.
+An operation is reported just before it happens. Say that a restarted script opens `last.pt` for writing, without having
+loaded it. `_write` then has the old file backed up, and records the new one as part of this step's save.
 """
 
 import os
@@ -23,8 +18,8 @@ from zrun.restart.script_saves import staging
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.recording.backup_rules import BackupRules
 from zrun.restart.script_saves.recording.backups import Backups
-from zrun.restart.script_saves.recording.last_healthy import LastHealthySave
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.watch.rank.context import RankContext
@@ -66,9 +61,10 @@ class FileOperations:
         self._output = output
         """Knows the original path of a file whose folder zrun has renamed for the set-up."""
         self._backups = backups
-        self._removed = removed
-        """Remembers the saves that the set-up has deleted."""
-        self._last_healthy = LastHealthySave(rank, backups.folder)
+        self._rules = BackupRules(
+            rank, ledger, earlier, recorder=recorder, resumption=resumption, backups=backups, removed=removed
+        )
+        """Its `keep_*` methods back up a file if that is needed. `in_place` means overwritten, not unlinked."""
 
     def on_event(self, event: FileEvent) -> None:
         if event.operation is Operation.READ and self._resumption.awaits_read:
@@ -102,8 +98,8 @@ class FileOperations:
         if kind is Kind.STATE and self._recorder.is_tracked(path):
             self._resumption.before_save()
         earlier_file = self._earlier.get(path)
-        self._keep_last_healthy(path, in_place=True)
-        self._keep_earlier(path, path, in_place=True)
+        self._rules.keep_last_healthy(path, in_place=True)
+        self._rules.keep_earlier(path, path, in_place=True)
         # Whatever its name, a file that was part of an earlier attempt's save is part of a save again.
         if not kind and earlier_file is not None:
             kind = earlier_file.kind
@@ -114,8 +110,8 @@ class FileOperations:
         replaces_earlier_file = target in self._earlier
         if source.is_dir():
             self._recorder.record_folder(staging.final_name(target))
-        self._keep_last_healthy(target, in_place=False)
-        self._keep_earlier(target, target, in_place=False)
+        self._rules.keep_last_healthy(target, in_place=False)
+        self._rules.keep_earlier(target, target, in_place=False)
         if _is_occupied_folder(target):  # the rename is bound to fail, so the files stay where they are
             return
 
@@ -142,18 +138,16 @@ class FileOperations:
 
     def _remove(self, root: Path) -> None:
         """Back up the files that must survive the deletion of `root`, and drop all its files from the lists."""
-        self._keep_last_healthy(root, in_place=False)
-        # A restarted script may clear its output folder in its set-up, before its first step. If zrun then restores
-        # its own state, the training continues, and the deleted saves are put back.
-        may_be_put_back = self._removed.is_watching and not self._resumption.stepped
+        self._rules.keep_last_healthy(root, in_place=False)
+        may_be_put_back = self._rules.may_put_back()
         if not self._earlier and not self._recorder.written:
             return
 
         for path in map(staging.final_name, files_of(root)):
-            if may_be_put_back and self._keep_for_restore(path, root):
+            if may_be_put_back and self._rules.keep_for_restore(path, root):
                 continue
             if path in self._earlier or path in self._recorder.written:
-                self._keep_earlier(path, root, in_place=False)
+                self._rules.keep_earlier(path, root, in_place=False)
                 self._recorder.written.pop(path, None)
                 self._ledger.append("removed", path=str(path), step=self._training.step)
 
@@ -174,47 +168,6 @@ class FileOperations:
             self._logged.discard(path)
             self._earlier.pop(path, None)
             self._ledger.append("removed", path=str(path))
-
-    # Backing up
-
-    def _keep_earlier(self, path: Path, root: Path, *, in_place: bool) -> None:
-        """Back up an earlier attempt's file that is about to be lost, and drop it from `_earlier`.
-
-        `root` is what the operation destroys: the file itself, or a folder above it. `in_place` says that the file is
-        overwritten rather than unlinked.
-        """
-        if path in self._checkpoints:
-            self._resumption.before_save()
-        file = self._earlier.pop(path, None)
-        if file is None or not path.is_file():
-            return
-        # A script that has resumed may replace or prune its old saves, as it would without a restart.
-        if file.kind and self._resumption.has_resumed():
-            return
-        fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
-        self._backups.keep(path, file, root, fate, in_place=in_place)
-
-    def _keep_for_restore(self, path: Path, root: Path) -> bool:
-        """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
-        # An unlisted file in a save's folder, such as a tokenizer's, is treated like a listed file of that save.
-        file = self._earlier.get(path) or self._removed.find_neighbour(path)
-        if file is None or not file.kind:
-            return False
-        if path in self._recorder.written or self._removed.has(path) or not path.is_file():
-            return False
-
-        if self._earlier.pop(path, None) is not None:
-            self._ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
-        backup_path = self._backups.keep(path, file, root, "is being removed by the script's set-up", in_place=False)
-        if backup_path is not None:
-            self._removed.kept(path, backup_path, file)
-        return True
-
-    def _keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
-        """While the loss is not finite, preserve the last save from before that, if the operation would destroy it."""
-        if self._last_healthy.is_needed and self._recorder.is_tracked(root):
-            saves = {path: file.save for path, file in self._earlier.items()} | self._recorder.written
-            self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)
 
 
 def _is_occupied_folder(path: Path) -> bool:

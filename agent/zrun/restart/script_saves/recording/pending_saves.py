@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.save_replay import replay_saves
 
 _MAX_AWAITED: Final = 4
 """The most saves that are followed while they are being written. A save that has failed never ends."""
@@ -42,7 +43,7 @@ class PendingSaves:
     def review(self, on_complete: Callable[[saves.Save, list[saves.Save]], None]) -> Review:
         """Call `on_complete` for each save of training state that has become complete, with all recent saves."""
         entries = tuple(self.entries)
-        recent_saves = saves.replay(entries)
+        recent_saves = replay_saves(entries)
         awaited = []
         for save in recent_saves:
             if save.id in self._completed:

@@ -68,7 +68,9 @@ def coordinator(
 
     with long_lived_objects():
         _import_structlog()
-        from zrun.coordinator.main import STOPPED_BY_SIGNAL, CoordinatorConfig, run_coordinator
+        from zrun.coordinator.config import CoordinatorConfig
+        from zrun.coordinator.leader import STOPPED_BY_SIGNAL
+        from zrun.coordinator.main import run_coordinator
         from zrun.dashboard.pages import OPEN_PATHS, dashboard_router
 
     config = CoordinatorConfig(

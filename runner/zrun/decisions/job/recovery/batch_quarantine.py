@@ -2,7 +2,7 @@
 
 To *quarantine* a batch is to skip it in all later attempts. Each attempt that the batch ends is a *strike* against it,
 and `data.quarantine_after` strikes are needed. If the next batch then fails in the same way, the cause is the code, and
-the quarantine is *lifted*. blame.py calls `decide_quarantine`, and job/end.py applies the result.
+the quarantine is *lifted*. blame.py calls `decide_quarantine`, and bad_data.py applies the result.
 
 What can be skipped depends on the loop:
 

@@ -1,0 +1,225 @@
+"""Stores what the ranks report in the record of their attempt.
+
+A `note` is an event that a rank has written for its agent, such as `{"kind": "weights-checked", "equal": True}`.
+core/ipc/events.py lists the keys of each kind.
+"""
+
+from typing import Final, cast
+
+from zrun.agent.decisions.attempt.record import MAX_WARNINGS, AttemptRecord
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.core.ipc.events import RankEvent, RankEventKind
+from zrun.core.ipc.first_steps import FIELDS
+from zrun.core.ipc.heartbeat import StopKind
+from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_news, parse_bad_loss, with_course
+from zrun.wire.report import MAX_FILES, CheckpointInfo, Protection, ScriptSave
+from zrun.wire.risks import parse_risk, should_add
+
+MAX_CHECKPOINTS: Final = 8
+MAX_PRUNED: Final = 64
+
+
+def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: float) -> None:
+    """Apply a rank event. Unknown kinds are ignored for forward compatibility."""
+    worker = record.worker(rank)
+    # If the script has started ranks itself, their events arrive among its own, with their pid as `sender`.
+    if "sender" in note:
+        worker = record.child(note["sender"]) or WorkerRecord(rank)  # its group may have expired
+        rank = worker.rank
+    for group in record.groups:
+        group.apply_event(worker, note, now)
+
+    match note.get("kind"):
+        case RankEventKind.ERROR_REPORT:
+            worker.record_error(note, now)
+        # An exception in flight, the `candidate`, is LEAVING once nothing can catch it. It is CAUGHT while an
+        # except clause runs, and HANDLED once the script has gone on.
+        case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
+            worker.leaving_at = now
+            worker.catching = False
+        case RankEventKind.CAUGHT:
+            worker.leaving_at = None
+            worker.catching = True
+        case RankEventKind.HANDLED:
+            worker.handled()
+        case RankEventKind.SYNCHRONIZED:
+            worker.synchronized = note
+        case RankEventKind.THREAD_ENDED:
+            worker.thread = note
+
+        # Resumes and saves
+        case RankEventKind.SESSION:
+            _take_resume(record, note)
+            worker.record_restore(note)
+        case RankEventKind.WEIGHTS_CHECKED:
+            record.resume_verified = bool(note.get("equal")) and record.resume_verified is not False
+        case RankEventKind.STATE_CHECKED:
+            record.resume_agreed.add(str(note.get("part")))
+        case RankEventKind.CHECKPOINT:
+            _take_checkpoint(record, note)
+        case RankEventKind.SCRIPT_SAVED:
+            _take_script_save(record, note)
+        case RankEventKind.PROTECTION:
+            _take_protection(record, note)
+        case RankEventKind.PRUNED:
+            _take_pruned(record, note)
+        case RankEventKind.DISPOSABLE:
+            record.disposable = [int(step) for step in note.get("pruned") or []]
+        case RankEventKind.SAVE_FAILED:
+            details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
+            record.save_failures = [*record.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
+            _end_save(record, int(note.get("step") or 0), saved=False)
+
+        # The script's end, snapshots and stops
+        case RankEventKind.FINISHED if not note.get("exit_code"):
+            worker.over_unix = float(note["at"])
+            if worker.candidate is not None:
+                worker.handled()  # the script finished before the watcher saw the exception handled
+        case RankEventKind.HOLDS | RankEventKind.HELD:
+            worker.record_snapshot_event(note)
+        case RankEventKind.STOPPED_AT:
+            worker.stopped_at = int(cast("int", note["step"]))
+
+        # What the script has set up: process groups, parts of the model, sockets and files
+        case RankEventKind.GROUP:
+            _take_process_group(record, worker, note)
+        case RankEventKind.PIPELINE_STAGE:
+            worker.stages.add(int(note.get("index") or 0))
+        case RankEventKind.SHARDED_MODULE:
+            worker.sharded_modules[int(note.get("index") or 0)] = str(note.get("name"))
+        case RankEventKind.BOUND:
+            worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
+        case RankEventKind.APPENDS:
+            _take_append(record, note)
+
+        # Measurements and warnings
+        case RankEventKind.MEASURED:
+            worker.measured = {name: note.get(name) for name in FIELDS}
+        case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), record.resume_risks):
+            record.resume_risks = [*record.resume_risks, risk]
+        case RankEventKind.BAD_LOSS:
+            _take_bad_loss(record, parse_bad_loss(rank, note))
+        case RankEventKind.LOSS_COURSE:
+            _take_loss_course(record, LossCourse(int(note.get("step") or 0), bool(note.get("finite"))))
+        case RankEventKind.HEALTHY_SAVE:
+            save = HealthySave(int(note.get("step") or 0), str(note.get("path")))
+            _take_loss_course(record, LossCourse(finite=True, save=save))
+        case RankEventKind.WARNING:
+            record.warn(f"rank {rank}: {note.get('message')}")
+
+
+def _take_process_group(record: AttemptRecord, worker: WorkerRecord, note: RankEvent) -> None:
+    """Record a new process group by its numeric `code`. It is `whole` if it includes every rank."""
+    code = int(note.get("code") or 0)
+    worker.groups.add(code)
+    if note.get("whole"):
+        worker.whole_groups.add(code)
+    else:
+        worker.whole_groups.discard(code)
+
+    worker.record_group(note)
+    _take_timeout(record, float(note.get("timeout_s") or 0.0))
+    record.collective_limit_s = max(record.collective_limit_s, float(note.get("limit_s") or 0.0))
+
+
+def _take_bad_loss(record: AttemptRecord, loss: BadLoss) -> None:
+    """Keep the attempt's first bad loss and its latest."""
+    if is_news(loss, record.bad_losses[-1] if record.bad_losses else None):
+        record.bad_losses = [*record.bad_losses[:1], loss]
+
+
+def _take_loss_course(record: AttemptRecord, course: LossCourse) -> None:
+    """Add to the latest bad loss what has become of the loss since."""
+    if record.bad_losses:
+        record.bad_losses = [*record.bad_losses[:-1], with_course(record.bad_losses[-1], course)]
+
+
+def _take_append(record: AttemptRecord, note: RankEvent) -> None:
+    path = str(note.get("path"))
+    if note.get("emptied"):
+        record.appended[path] = None
+    elif len(record.appended) < MAX_FILES:
+        record.appended.setdefault(path, int(note.get("size") or 0))
+
+
+def _take_timeout(record: AttemptRecord, seconds: float) -> None:
+    """Record a process group's timeout, keeping the shortest."""
+    if seconds > 0.0:
+        record.collective_timeout_s = min(seconds, record.collective_timeout_s or seconds)
+
+
+def _take_resume(record: AttemptRecord, note: RankEvent) -> None:
+    """Record where the training has resumed, from the first rank that says so, and how long it is."""
+    if record.resumed_step is None:
+        record.resumed_step = int(note.get("resumed_step") or 0)
+        record.resumed_from = note.get("checkpoint")
+        record.resumed_tier = str(note.get("tier") or "")
+        record.skipped = [
+            {"path": str(save.get("path")), "reason": str(save.get("reason"))} for save in note.get("skipped") or []
+        ]
+    record.total_steps = int(note.get("total_steps") or record.total_steps)
+
+
+def _take_script_save(record: AttemptRecord, note: RankEvent) -> None:
+    record.script_save = ScriptSave(
+        step=int(note.get("step") or 0),
+        path=str(note.get("path")),
+        obeys=bool(note.get("obeys")),
+        next_s=float(note.get("seconds") or 0.0),
+        resumable=bool(note.get("resumable", True)),
+        how=str(note.get("how") or ""),
+        arguments=str(note.get("arguments") or ""),
+        lacks=str(note.get("lacks") or ""),
+        is_export=bool(note.get("is_export")),
+        lead=note.get("lead", 0),
+        ranks=int(note.get("ranks") or 0),
+        expendable_steps=int(note.get("expendable_steps") or 0),
+        origin=str(note.get("origin") or ""),
+    )
+    _end_save(record, record.script_save.step)
+
+
+def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
+    record.protection = Protection(
+        saver=str(note.get("saver")),
+        loop=str(note.get("loop")),
+        has_loaded=note.get("has_loaded"),
+        ranks=note.get("ranks", 0),
+        global_batches=tuple(note.get("global_batches", ())),
+        reread_s=note.get("reread_s", 0),
+        missing=tuple(note.get("missing", ())),
+    )
+
+
+def _take_pruned(record: AttemptRecord, note: RankEvent) -> None:
+    deleted_steps = [int(old) for old in note.get("pruned") or []]
+    record.pruned = [*(old for old in record.pruned if old not in deleted_steps), *deleted_steps][-MAX_PRUNED:]
+    record.checkpoints = [info for info in record.checkpoints if info.step not in deleted_steps]
+
+
+def _take_checkpoint(record: AttemptRecord, note: RankEvent) -> None:
+    step = int(cast("int", note["step"]))
+    saved = CheckpointInfo(
+        step=step,
+        batch=str(note.get("batch") or ""),
+        path=str(note.get("path") or ""),
+        bytes=int(note.get("bytes") or 0),
+        seconds=float(note.get("seconds") or 0.0),
+        blocked_s=float(note.get("blocked_s") or 0.0),
+    )
+    _take_pruned(record, note)
+    # After a resume from an older checkpoint, a step whose checkpoint was deleted may be saved again.
+    record.pruned = [old for old in record.pruned if old != step]
+    record.checkpoints = [*(info for info in record.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
+    _end_save(record, step)
+
+
+def _end_save(record: AttemptRecord, step: int, *, saved: bool = True) -> None:
+    """Close the open request for a save, if it was for this step or an earlier one.
+
+    A failed save closes it too, so that the next request can be served.
+    """
+    ask = record.ask
+    if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
+        record.saved_at = step if saved else record.saved_at
+        record.saving = False

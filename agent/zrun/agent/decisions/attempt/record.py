@@ -1,0 +1,300 @@
+"""The record of one attempt on this node, which is part of the node state machine's state."""
+
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from zrun.agent.decisions.events import MemberJoined, RankExited
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.spawned import SpawnedGroup, choose_group, last_step
+from zrun.core.diagnosis.failure import Failure
+from zrun.core.ipc.heartbeat import Flag
+from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.decisions.stop_step import StopProposal
+from zrun.wire.metrics import BadLoss
+from zrun.wire.order import Ending, LaunchPlan
+from zrun.wire.report import CheckpointInfo, CommonAnswer, Persisted, Protection, ScriptSave
+from zrun.wire.risks import ResumeRisk
+
+_CRASH_SIGNALS: Final = frozenset({"SIGABRT", "SIGSEGV", "SIGBUS"})
+MAX_WARNINGS: Final = 20
+
+
+@dataclass(slots=True)
+class AttemptRecord:
+    """The plan, ranks and progress of one attempt on this node. Times are monotonic.
+
+    Each attempt begins with a new record. rank_events.py stores in it what the ranks report, and the state machine's
+    `drive_*` functions note what they have already asked for.
+    """
+
+    attempt: int = 0
+    plan: LaunchPlan | None = None
+    workers: dict[int, WorkerRecord] = field(default_factory=dict)
+    """One entry per local rank, created at launch."""
+
+    # The start (start.py)
+    setup_running: bool = False
+    setup_until: float | None = None
+    """The setup deadline; None if there is none or it has already fired."""
+    dir_check_requested: bool = False
+    folder_shared: bool = False
+    """Whether checkpoint.dir was verified to be shared. Single-node attempts skip the check."""
+    gpus_awaited: bool = False
+    gpus_ready: bool = False
+    launches: int = 0
+    torchrun: bool = False
+    """Whether torchrun was requested and is not known to have exited."""
+    port: int = 0
+    """The store's port, if this node hosts it for other nodes."""
+    relaunching: bool = False
+    """Whether a relaunch is waiting for the processes that use an outdated port to be killed."""
+    lost_launch: Failure | None = None
+    """A launch that could not reach the store. It becomes a failure at `lost_until` unless the port changes."""
+    lost_until: float = 0.0
+
+    # Failures
+    node_failure: Failure | None = None
+    """A failure of the node, launch or setup rather than of a rank."""
+    cut_off: str = ""
+    """The reason, if this node stopped the attempt because of a partition."""
+    notice: str = ""
+    """The scheduler's eviction notice, if any."""
+    failed_at: float | None = None
+
+    # The end (stop.py, finish.py)
+    ending: Ending | None = None
+    """How the ranks are being stopped: by a save, SIGTERM or SIGKILL. They have until `ending_until` for it."""
+    ending_since: float = 0.0
+    ending_until: float = 0.0
+    termed_at: float | None = None
+    """When the ranks got the signal to end. They are killed at `kill_at`."""
+    kill_at: float = 0.0
+    killing: bool = False
+    """Whether the shim has been asked to kill the job's processes, and has not finished yet."""
+    swept: bool = False
+    """Whether that cleanup has finished."""
+    linger_dump_requested: bool = False
+    """Whether stacks were requested of processes that stay alive after their script has finished."""
+    linger_dump_done: bool = False
+
+    # Requests to stop or save at a common step
+    ask: StopProposal | None = None
+    """The latest request to stop or save. The ranks read it from the *control block* in their heartbeat block."""
+    sequence: int = 0
+    """The number of that request, by which the ranks acknowledge it."""
+    saving: bool = False
+    """Whether a requested save is under way."""
+    common: CommonAnswer | None = None
+    """This node's latest reply in the negotiation of a common step."""
+    common_taken: int = 0
+    """The sequence number of the proposal that is in the control blocks."""
+    saved_at: int | None = None
+    """The step, not a time, of the latest requested save."""
+
+    # What the ranks have reported about their resume
+    resumed_step: int | None = None
+    resumed_from: str | None = None
+    resumed_tier: str = ""
+    """The kind of storage that the state came from, such as memory or disk."""
+    resume_verified: bool | None = None
+    """Whether every check has found the restored weights equal to the saved ones; None before the first check."""
+    resume_agreed: set[str] = field(default_factory=set)
+    """The other parts of the state, "optimizer" or "data", that a rank has found equal to the save."""
+    skipped: list[dict[str, str]] = field(default_factory=list)
+    """The `path` and `reason` of each save that the resume has passed over."""
+
+    # What they have reported about their training and its saves
+    total_steps: int = 0
+    checkpoints: list[CheckpointInfo] = field(default_factory=list)
+    pruned: list[int] = field(default_factory=list)
+    """The steps of the checkpoints that were deleted."""
+    disposable: list[int] = field(default_factory=list)
+    """The steps of the checkpoints to delete if the job succeeds."""
+    script_save: ScriptSave | None = None
+    protection: Protection | None = None
+    """What saves the script's state, as the ranks have reported it."""
+    save_failures: list[dict[str, Any]] = field(default_factory=list)
+    resume_risks: list[ResumeRisk] = field(default_factory=list)
+    bad_losses: list[BadLoss] = field(default_factory=list)
+    appended: dict[str, int | None] = field(default_factory=dict)
+    """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
+    warnings: list[str] = field(default_factory=list)
+
+    # Timers and timeouts
+    abort_until: float | None = None
+    """Set once the ranks were asked to abort their communicators."""
+    collective_limit_s: float = 0.0
+    """The longest timeout that any process group would have under plain torchrun."""
+    collective_timeout_s: float = 0.0
+    """The shortest timeout that is in force for any process group."""
+    running_since: float | None = None
+    snapshot_until: float | None = None
+    """The deadline for ranks to finish their snapshots after a fault."""
+
+    # Writing the last snapshot to disk (snapshots.py)
+    is_writing: bool = False
+    """Whether the snapshot's writer is running, after this attempt's ranks have gone."""
+    write_until: float | None = None
+    """Its deadline, unless the coordinator has ordered the write and keeps the time."""
+    write_result: Persisted | None = None
+
+    # Ranks that the script has started itself (spawned.py)
+    groups: list[SpawnedGroup] = field(default_factory=list)
+    """The process groups that the script has started, until they expire."""
+    group_count: int = 0
+    """How many such groups there have been. They are numbered from 1."""
+
+    def worker(self, rank: int) -> WorkerRecord:
+        """Return the rank's record, which is created on first use."""
+        return self.workers.setdefault(rank, WorkerRecord(rank))
+
+    @property
+    def living(self) -> list[WorkerRecord]:
+        """Ranks with a process."""
+        return [worker for worker in self.workers.values() if worker.alive and worker.pid]
+
+    @property
+    def all_seen(self) -> bool:
+        """Whether every rank's process has been found, or has ended."""
+        return bool(self.workers) and all(worker.pid or not worker.alive for worker in self.workers.values())
+
+    @property
+    def all_booted(self) -> bool:
+        return bool(self.workers) and all(worker.booted for worker in self.workers.values())
+
+    @property
+    def all_ended(self) -> bool:
+        """Whether all ranks have exited, including when torchrun exited before starting them all."""
+        if not self.launches or self.living or self.relaunching or self.lost_launch is not None:
+            return False
+        if not self.torchrun:
+            return True
+        return bool(self.workers) and not any(worker.alive for worker in self.workers.values())
+
+    @property
+    def stopped_at(self) -> int | None:
+        """The common step at which every rank obeyed a stop request."""
+        steps = {worker.stopped_at for worker in self.workers.values()}
+        return steps.pop() if len(steps) == 1 else None
+
+    def next_sequence(self) -> int:
+        self.sequence += 1
+        return self.sequence
+
+    def warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings = [*self.warnings, text][-MAX_WARNINGS:]
+
+    def rank_exited(self, event: RankExited, now: float) -> None:
+        worker = self.worker(event.rank)
+        if not worker.alive or worker.pid != event.pid:
+            return  # belongs to an earlier launch
+        self._record_exit(worker, event, now)
+
+    def _record_exit(self, worker: WorkerRecord, event: RankExited, now: float) -> None:
+        worker.ended_at = now
+        worker.ended_unix = event.unix
+        worker.exit_code = event.exit_code
+        worker.signal = event.signal
+        worker.oom = event.oom
+        if event.exit_code is None and event.signal is None and Flag.FINISHED in worker.flags:
+            worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
+        worker.last_lines = event.last_lines
+        worker.notice = self.notice
+        worker.after = event.after
+        worker.where = event.after.where or worker.where
+
+        has_script_and_threads_ended = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
+        if event.signal in _CRASH_SIGNALS and has_script_and_threads_ended and worker.signalled_unix is None:
+            # C++ libraries may abort during interpreter teardown, when the script's work is already done.
+            # `lingered` makes the rank count as successful, whatever its exit status.
+            worker.lingered = True
+            self.warn(f"rank {event.rank}: {event.signal} during interpreter teardown, after the script had succeeded")
+
+    def record_notice(self, text: str) -> None:
+        """Record an eviction notice. It applies to ranks killed by an external signal before or after it."""
+        self.notice = text
+        for worker in self.workers.values():
+            worker.notice = text
+
+    # Ranks that the script has started itself
+    #
+    # Normally `workers`, `ranks` and `accountable` are the same processes. But if the script calls mp.spawn, say, then
+    # `workers` has only the script, which zrun has launched. The real ranks are the *members* of the script's group.
+
+    @property
+    def spawned(self) -> SpawnedGroup | None:
+        """The group that takes the script's place in the reports."""
+        return choose_group(self.groups) if self.groups and len(self.workers) == 1 else None
+
+    @property
+    def ranks(self) -> dict[int, WorkerRecord]:
+        """The processes that are reported as the ranks."""
+        group = self.spawned
+        return self.workers if group is None else group.members
+
+    @property
+    def living_ranks(self) -> list[WorkerRecord]:
+        return [worker for worker in self.ranks.values() if worker.alive and worker.pid]
+
+    @property
+    def living_children(self) -> list[WorkerRecord]:
+        return [child for group in self.groups for child in group.children if child.alive]
+
+    @property
+    def accountable(self) -> dict[int, WorkerRecord]:
+        """The processes whose failures are the attempt's: the members of a failed group, or else the `workers`."""
+        group = self.spawned
+        if group is None or not group.has_failed:
+            return self.workers
+        return {rank: member for rank, member in group.members.items() if group.is_accountable(member)}
+
+    def child(self, pid: int) -> WorkerRecord | None:
+        """Return the record of a process in the newest group that it has joined."""
+        return next((child for group in reversed(self.groups) for child in group.children if child.pid == pid), None)
+
+    def group_number(self, rendezvous: str, size: int, rank: int) -> int:
+        """Return the number of the group that awaits this rank, or else that of a new one."""
+        awaiting = (group.number for group in self.groups if group.awaits(rendezvous, size, rank))
+        return next(awaiting, self.group_count + 1)
+
+    def add_member(self, event: MemberJoined, now: float) -> None:
+        """Add a process to a group that the script has started. The first member creates the group."""
+        script = self.worker(0)
+        # A process that joins another group has finished with its previous one. There, a child counts as having exited
+        # successfully. The script has no separate record to end, so its previous group is dropped.
+        if (earlier := self.child(event.pid)) is not None and earlier.alive:
+            earlier.ended_at = now
+            earlier.exit_code = 0
+        if event.is_script:
+            self.groups = [group for group in self.groups if not group.includes_script]
+
+        if event.group > self.group_count:
+            self.group_count = event.group
+            self.groups.append(SpawnedGroup(event.group, event.rendezvous, event.size, script, last_step(script)))
+        for group in self.groups:
+            if group.number == event.group:
+                group.members[event.rank] = script if event.is_script else WorkerRecord(event.rank, event.pid)
+
+    def members_read(self, number: int, heartbeats: dict[int, HeartbeatState]) -> None:
+        for group in self.groups:
+            if group.number == number:
+                for child in group.children:
+                    child.record_heartbeat(heartbeats[child.rank])
+
+    def command_seen(self, number: int, unix: float) -> None:
+        """Note that the script runs an external command, which might kill a member of group `number` on purpose."""
+        for group in self.groups:
+            if group.number == number:
+                group.record_command(unix)
+
+    def member_exited(self, event: RankExited, now: float) -> None:
+        child = self.child(event.pid)
+        if child is None:
+            return
+        # An exit may be reported first without its status, and then again with it. Keep the time of the first report.
+        if child.ended_at is not None:
+            event = replace(event, unix=child.ended_unix)
+        self._record_exit(child, event, child.ended_at or now)
+        for group in self.groups:
+            group.record_exit(child)
