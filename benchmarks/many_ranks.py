@@ -284,8 +284,8 @@ def measure_job(world):
 
     with ExitStack() as stack:
         job = Job(world, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        stack.enter_context(patch("zrun.state.snapshot.restore.this_node", lambda _: here.node))
-        stack.enter_context(patch("zrun.state.snapshot.restore.find_local_files", lambda: here.files))
+        stack.enter_context(patch("zrun.state.snapshot.search.this_node", lambda _: here.node))
+        stack.enter_context(patch("zrun.state.snapshot.search.find_local_files", lambda: here.files))
         stack.enter_context(patch("zrun.state.snapshot.merge.SnapshotFiles._peer", lambda *_: Agent(job.folder)))
         with patch("zrun.state.checkpointer.Consensus", job.connect), ThreadPoolExecutor(len(job.real)) as pool:
             for done in as_completed([pool.submit(job.run, rank, together) for rank in job.real]):

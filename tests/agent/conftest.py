@@ -19,7 +19,8 @@ import structlog
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosedError
 
-from zrun.agent.main import Agent, AgentConfig
+from zrun.agent.config import AgentConfig
+from zrun.agent.node_agent import Agent
 from zrun.core.host.atomic_files import write_json
 from zrun.spec.job import spec_from_dict, spec_to_dict
 from zrun.wire.frames import decode_up, encode
@@ -159,7 +160,8 @@ class Place:
 
     def agent_process(self) -> "subprocess.Popen[bytes]":
         code = (
-            "import sys; from pathlib import Path; from zrun.agent.main import AgentConfig, run_agent;"
+            "import sys; from pathlib import Path; from zrun.agent.config import AgentConfig;"
+            "from zrun.agent.main import run_agent;"
             f"sys.exit(run_agent(AgentConfig(run_dir=Path({str(self.run_dir)!r}), node='a')))"
         )
         with (self.run_dir / "agent.log").open("ab") as log:

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import structlog
 
-from zrun.agent.main import LogRedactor, create_logger
+from zrun.agent.own_log import LogRedactor, create_logger
 from zrun.core.ipc.rows import unpack_rows
 from zrun.wire.order import End, JobConfigs, JobOrder
 from zrun.wire.report import Doing

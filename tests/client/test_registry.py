@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.client import lookup, registry
+from zrun.client import job_argument, lookup, registry
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.launch.supervisor.files import hold_lock
@@ -80,17 +80,17 @@ def test_lines_written_at_the_same_time_all_arrive_and_a_long_file_is_compacted(
 )
 def test_a_job_is_selected_by_id_name_or_unique_prefix(job: str | None, chosen: str) -> None:
     known = [("gpt2-0000cc", "gpt2"), ("llama-0000bb", "llama"), ("gpt2-0000aa", "gpt2")]
-    assert lookup.choose(job, known) == chosen
+    assert job_argument.choose(job, known) == chosen
 
 
 def test_unknown_and_ambiguous_job_references_are_reported() -> None:
     known = [("gpt2-0000cc", "gpt2"), ("gpt2-0000aa", "gpt2")]
     with pytest.raises(UsageError, match="matches 2 jobs: gpt2-0000cc, gpt2-0000aa"):
-        lookup.choose("gpt", known)
+        job_argument.choose("gpt", known)
     with pytest.raises(NotFoundError, match="job 'bert' not found"):
-        lookup.choose("bert", known)
+        job_argument.choose("bert", known)
     with pytest.raises(NotFoundError, match="no jobs found"):
-        lookup.choose(None, [])
+        job_argument.choose(None, [])
 
 
 def test_a_finished_run_is_read_from_its_verdict(make_run: MakeRun) -> None:

@@ -4,7 +4,8 @@ One agent runs on each node, outside the ranks. The coordinator sends it the des
 machine turns that into actions, and the job's runner carries them out. The ranks run below a separate process, the
 shim, which cleans up after them even if the agent dies. Start with decisions/node.py and job/runner.py.
 
-    main.py           the agent's process: its loop, its signals and the coordinator's messages
+    main.py           the agent's process, with config.py and own_log.py
+    node_agent.py     its loop and shutdown, with replies.py, snapshot_protection.py and liveness_file.py
     decisions/        the node's state machine, and the other pure decisions
     job/              carries out the state machine's actions for one job
     launch/           the checks before a launch, the ranks' environment, and their start

@@ -11,13 +11,11 @@ among the ranks, and each call on it is a collective.
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
-from zrun.core.storage.path import StoragePath, parse_location
+from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.frozen_store import store_in
 from zrun.state import first_node, housekeeping
 from zrun.state.components.export_info import describe_models
@@ -29,11 +27,10 @@ from zrun.state.disk import commit
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
-from zrun.state.disk.restore import Restorer, describe_missing
 from zrun.state.disk.save import DiskSaver, JobIdentity, StagedState
 from zrun.state.disk.write_errors import explain_error
+from zrun.state.newest_state import NewestState
 from zrun.state.snapshot.files import this_node
-from zrun.state.snapshot.restore import Gathered, SnapshotRestorer
 from zrun.state.tensors import allowance, save_reserve
 from zrun.state.tensors.planner import Comparison
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
@@ -97,10 +94,8 @@ class Checkpointer:
         self._name = name
         self._rank = rank
         self._seed = seed
-        self._fresh = fresh
-        self._allowed = frozenset(allow_changed)
         self._warn = warn
-        self._keep = keep_last
+        self._keep_last = keep_last
         self._keep_every = keep_every_steps
 
         self._consensus = Consensus(rank, world_size)
@@ -127,16 +122,18 @@ class Checkpointer:
         self._may_write = threading.Event()
         """The background write waits for this event, for at most the `hold_s` of its request."""
         self._on_end = on_end
-        self._committed = committed
         self._flight: SaveOutcome | None = None
         """The outcome of the save in flight, which the background thread fills in."""
 
-        self._starts_elsewhere = False
-        """The job starts fresh or from another directory, so other runs' checkpoints here are archived."""
-        self._gathered: Gathered = {}
-        """The snapshots that `preview` has assembled from several nodes, so that `restore` need not do it again."""
-        self._resumed_step: int | None = None
-        """The step of the checkpoint that this attempt has resumed from, which pruning must keep."""
+        self._newest = NewestState(
+            directory,
+            self._consensus,
+            job=job,
+            fresh=fresh,
+            allow_changed=allow_changed,
+            committed=committed,
+            warn=warn,
+        )
         self._claim: FencingToken | None = None
         self._warned: set[str] = set()
 
@@ -190,25 +187,14 @@ class Checkpointer:
                 self._warn(f"the checkpoints after step {step} were moved to {place}; delete them to free space")
 
         self._run_on_rank_zero(act)
-        self._fresh = True  # the snapshots are newer than `step`, so the restore must ignore them
+        self._newest.fresh = True  # the snapshots are newer than `step`, so the restore must ignore them
 
     def preview(self, resume: str) -> Progress | None:
         """The progress that `restore` will return unless the tensors turn out to be damaged. Loads nothing.
 
         None if there is nothing to resume from. Problems are left for `restore` to report.
         """
-        if resume == "never":
-            return None
-        starts_elsewhere = self._fresh or resume != "auto"
-        if not starts_elsewhere:
-            snapshots = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered)
-            if (progress := snapshots.preview(self.directory)) is not None:
-                return progress
-
-        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
-        folder = None if resume == "auto" else parse_location(resume)
-        # With `others`, other runs' checkpoints in the directory are ignored. Without it, they are an error.
-        return restorer.preview(self.directory, folder, ignore_other_jobs=starts_elsewhere)
+        return self._newest.preview(resume)
 
     def restore(self, train_state: TrainState, resume: str, fingerprint: dict[str, Any]) -> RestoreResult:
         """Load the newest state that is valid on every rank, in place. All ranks must call this.
@@ -223,55 +209,13 @@ class Checkpointer:
                 the newest does not match this job.
 
         """
-        started = time.monotonic()
-        self._starts_elsewhere = self._fresh or resume != "auto"
-        if resume == "never":
-            return RestoreResult(None, None)
-
-        gathered, self._gathered = self._gathered, {}
-        snapshots = SnapshotRestorer(self._consensus, self._job, self._warn_on_rank_zero, gathered)
-        if not self._starts_elsewhere:
-            restored = snapshots.restore(self.directory, train_state, fingerprint | {"seed": self._seed}, self._allowed)
-            if restored is not None:
-                self._warn_if_missing()
-                return replace(restored, seconds=time.monotonic() - started)
-
-        restorer = Restorer(self._consensus, self._job, self._allowed, self._warn_on_rank_zero)
-        folder = None if resume == "auto" else parse_location(resume)
-        result = restorer.restore(
-            self.directory,
-            folder,
-            train_state,
-            fingerprint | {"seed": self._seed},
-            ignore_other_jobs=self._starts_elsewhere,
-            committed=None if self._starts_elsewhere else self._committed,
-        )
-        if result.progress is None and snapshots.overwritten:
-            raise CheckpointError(
-                f"a snapshot was only partly loaded, and {self.directory} has no checkpoint to fall back to",
-                hint="launch the job again to start from step 0",
-                code=ErrorCode.CHECKPOINT_UNUSABLE,
-            )
-
-        if result.path is not None and result.path.parent == self.directory and result.progress is not None:
-            self._resumed_step = result.progress.step
-        return replace(result, seconds=time.monotonic() - started)
-
-    def _warn_if_missing(self) -> None:
-        """Warn if the checkpoints have vanished.
-
-        A resume from memory loses nothing, but with a missing mount, later saves would go to the wrong disk.
-        """
-        if self._rank == 0:
-            with suppress(OSError):
-                if message := describe_missing(self.directory, self._committed, self._job):
-                    self._warn_on_rank_zero(message)
+        return self._newest.restore(train_state, resume, fingerprint | {"seed": self._seed})
 
     def claim(self, resumed_step: int) -> None:
         """Fence off earlier attempts. All ranks must call this before the first step. Raises CheckpointError."""
 
         def act() -> list[Any]:
-            if self._starts_elsewhere:
+            if self._newest.starts_elsewhere:
                 housekeeping.archive_other_runs(self.directory, self._job, self._warn)
             token = housekeeping.claim(self.directory, self._job, self.attempt, resumed_step, self._warn)
             return [token.attempt, token.device, token.by]
@@ -429,10 +373,12 @@ class Checkpointer:
         return (not any_non_finite if has_loss else None), bool(any_live)
 
     def _prune(self) -> list[int]:
-        if self._rank != 0 or self._keep is None:
+        if self._rank != 0 or self._keep_last is None:
             return []
         try:
-            return commit.prune(self.directory, self._keep, self._keep_every, self._resumed_step, self._warn_once)
+            return commit.prune(
+                self.directory, self._keep_last, self._keep_every, self._newest.resumed_step, self._warn_once
+            )
         except OSError as error:
             self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
             return []

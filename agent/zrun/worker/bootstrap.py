@@ -113,11 +113,15 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     # only exit handlers and the teardown remain.
     atexit.register(rank.raise_flag, Flag.THREADS_JOINED)
 
-    # FINISHED with a nonzero status means that the script has chosen that status, and has not failed.
-    if is_added and isinstance(exit_exception, SystemExit) and exit_exception.code and rank.has_flag(Flag.FINISHED):
+    if is_added and isinstance(exit_exception, SystemExit) and _is_deliberate_status(rank, exit_exception):
         _report_unused_status(rank, exit_exception)
     elif exit_exception is not None:
         raise exit_exception
+
+
+def _is_deliberate_status(rank: RankContext, ending: SystemExit) -> bool:
+    """Whether the script has not failed, but has finished and then chosen a nonzero status."""
+    return bool(ending.code) and rank.has_flag(Flag.FINISHED)
 
 
 def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
@@ -134,13 +138,7 @@ def _start_rank(arguments: list[str]) -> RankContext:
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
 
     if folder is not None:
-        output.reopen(folder, rank.rank)
-        # The shim copies stdout and stderr to *spool* files. Markers in both streams attribute the output to steps.
-        rank.spools = {
-            descriptor: MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
-            for descriptor in (1, 2)
-        }
-        rank.stderr_spool = spool_path(folder, rank.rank, 2)
+        _connect_output(rank, folder)
     output.unbuffer()
 
     if env.get(env.CHECKPOINT_DIR):
@@ -155,6 +153,16 @@ def _start_rank(arguments: list[str]) -> RankContext:
         # Install all layers' hooks together, so that wrappers of one function nest in the order of the hook table.
         hook_installer.install(rank)
     return rank
+
+
+def _connect_output(rank: RankContext, folder: Path) -> None:
+    """Send stdout and stderr to the shim, which copies them to *spool* files."""
+    output.reopen(folder, rank.rank)
+    # The rank writes markers into both streams, which attribute the output to steps.
+    rank.spools = {
+        descriptor: MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor)) for descriptor in (1, 2)
+    }
+    rank.stderr_spool = spool_path(folder, rank.rank, 2)
 
 
 def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list[str]:

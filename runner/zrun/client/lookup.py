@@ -6,13 +6,6 @@ takes the job's status from the first source that applies:
 1. verdict.json, if the job has finished.
 2. The coordinator, over HTTP. That is either the run's own (*embedded*) or one that serves many jobs (*standalone*).
 3. The last known status in verdict.json, with an explanation of why no coordinator answers.
-
-A Slurm batch job may yet continue a run that has no coordinator, or that was preempted or has failed. For such a run,
-Slurm is asked too. The resulting `Standing` (slurm_standing.py) amends the status. It `is_held` for as long as the
-Slurm job may continue the run.
-
-Jobs can be nested. In `zrun bash train.sh`, the *command* is a job, and so is each torchrun *launch* in the script. The
-launch's registry entry names the command's job as its `host`.
 """
 
 import fcntl
@@ -23,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zrun.client import registry, slurm_queue, slurm_record
+from zrun.client.job_argument import choose, find_by_slurm_job
+from zrun.client.resume_hints import suggest_resume
 from zrun.client.slurm_standing import Phase
 from zrun.client.stored import read_coordinator, read_launches, read_spec, read_state, read_supervisor
 from zrun.core import env
@@ -30,8 +25,6 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, U
 from zrun.core.host import locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
-from zrun.core.resume_advice import OBSERVED, repeat_command, same_command
-from zrun.core.resume_point import ResumeKind
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
@@ -45,7 +38,8 @@ INTERRUPTED: Final = "INTERRUPTED"
 class EndedCommandError(NotFoundError):
     """The id names a command that has ended, and whose run directory is gone.
 
-    zrun removes that directory if the command has only started launches, since each of them has a run of its own.
+    In `zrun bash train.sh`, the *command* is a job, and so is each torchrun *launch* in the script. A launch names its
+    command as its `host`. zrun removes the command's run directory if the command has only started launches.
     """
 
     def __init__(self, launch: registry.RunEntry) -> None:
@@ -107,34 +101,10 @@ class Target:
         if elsewhere := self._hint_if_on_other_host():
             return elsewhere
         standing = slurm_queue.look_up(self.folder)
-        if standing is not None and standing.is_held:
+        if standing is not None and standing.is_held:  # its Slurm job may yet continue it
             return f"{standing.describe()}; follow it with `zrun logs -f {self.job}`, or give `zrun stop {self.job}`"
 
-        verdict = self.read_verdict()
-        if standing is not None:
-            verdict["state"] = standing.state
-        spec = read_spec(self.folder)
-        if verdict["state"] == "SUCCEEDED":
-            return f"it has SUCCEEDED; see `zrun describe {self.job}`"
-        # Under --observe, zrun only reports, and so has saved nothing to resume from.
-        if spec["observe"] and not verdict["checkpoints"]:
-            return OBSERVED
-
-        # A job that was made from a command line, and not from a job file, is resumed by repeating that line.
-        if spec["torchrun"]:
-            nodes = spec["nodes_max"]
-            needs_resume_flag = verdict["state"] in {"STOPPED", "FAILED"} or spec["observe"]
-            if needs_resume_flag:
-                return f"to resume it, {repeat_command(self.job, nodes)}"
-            resume_point = verdict["resume_point"]
-            if resume_point is not None and resume_point["source"] == ResumeKind.START:  # there is no state to load
-                return f"{same_command(nodes)}; the job will {resume_point['text']}"
-            return repeat_command(job=None, nodes=nodes)  # without a job, the advice has no `--resume=JOB`
-
-        # Without a `submission`, the batch script is the user's own.
-        if standing is not None and standing.record["submission"] is None:
-            return f"to resume it, {repeat_batch_script(self.job)}"
-        return f"resume it with `zrun resume {self.job}`"
+        return suggest_resume(self.job, self.folder, self.read_verdict(), standing)
 
     def read_verdict(self) -> StatusView:
         """Read the final or last known status from verdict.json. Its `state` is empty if there is none."""
@@ -156,18 +126,21 @@ class Target:
         return decode_status(self.status_json())
 
     def status_json(self) -> dict[str, Any]:
-        """Return the status as it was written, for `--json` and the Python client.
+        """Return the status as it was written, for `--json` and the Python client."""
+        if self.coordinator or slurm_record.read(self.folder) is None:
+            return self._status_without_slurm()
+        return self._status_in_slurm_job()
 
-        For a run in a Slurm job, `standing.apply` overrides the stored status. For example:
+    def _status_in_slurm_job(self) -> dict[str, Any]:
+        """Return the status of a run that a Slurm batch job may yet continue, even if it has no coordinator now.
+
+        Slurm's answer, the run's `standing`, overrides the stored status. For example:
 
             verdict.json   Slurm job                       result
             PREEMPTED      back in the queue               PENDING and `live`
             RUNNING        running, but cannot be reached  PENDING and `live`, but displayed as UNKNOWN
             none           cancelled in the queue          STOPPED
         """
-        if self.coordinator or slurm_record.read(self.folder) is None:
-            return self._status_without_slurm()
-
         try:
             status = self._status_without_slurm()
         except NotAllowedError:  # the old address now belongs to another job's coordinator, which rejects our token
@@ -227,11 +200,6 @@ class Target:
         last_known = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
         reason = "; ".join(filter(None, [self.crash_loop(), last_known]))
         return changes | {"reason": reason or "no status reported yet"}
-
-
-def repeat_batch_script(job: str) -> str:
-    """Say how to resume a run of the user's own batch script. zrun knows neither its options nor its other work."""
-    return f"add --resume={job} to zrun's options in your batch script, and submit that again"
 
 
 def as_shown(status: StatusView) -> StatusView:
@@ -343,29 +311,11 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         if (launch := _find_last_launch(job, entries)) is not None:
             raise EndedCommandError(launch)
         runs = [_ListedRun(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
-        job = _find_by_slurm_job(job, entries) or job
+        job = find_by_slurm_job(job, entries) or job
 
     chosen_id = choose(job, [(run.job, run.name) for run in runs])
     chosen = next(run for run in runs if run.job == chosen_id)
     return locate(chosen.job, chosen.name, chosen.run_dir, chosen.coordinator)
-
-
-def _find_by_slurm_job(job: str | None, entries: list[registry.RunEntry]) -> str | None:
-    """Return the newest run of a Slurm job. Raises UsageError for an array with several runs."""
-    # A Slurm job is named like 12, or 12_3 in an array. A run that has this number as its name takes precedence.
-    if not job or not job.replace("_", "").isdecimal() or any(entry.name == job for entry in entries):
-        return None
-
-    run_by_task: dict[str, str] = {}
-    for entry in entries:
-        record = slurm_record.read(RunFolder(entry.folder))
-        if record is not None and job in {record["job"], record["job"].partition("_")[0]}:
-            run_by_task.setdefault(record["job"], entry.job)
-    if len(run_by_task) > 1:
-        raise UsageError(
-            f"Slurm job {job} is an array of {len(run_by_task)} runs", f"name a task, such as {min(run_by_task)}"
-        )
-    return next(iter(run_by_task.values()), None)
 
 
 def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> registry.RunEntry | None:
@@ -396,25 +346,3 @@ def find_training(job: str | None, coordinator: str | None = None) -> Target:
 def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:
     """Return the target of a run, with its directory if that is on this machine."""
     return Target(job, name, RunFolder(Path(run_dir)) if run_dir and Path(run_dir).is_dir() else None, coordinator)
-
-
-def choose(job: str | None, candidates: list[tuple[str, str]]) -> str:
-    """Return the id that `job` selects from (id, name) pairs, which must be sorted newest first."""
-    if job is None:
-        if not candidates:
-            raise NotFoundError("no jobs found", "start one by putting `zrun` in front of your training command")
-        return candidates[0][0]
-
-    if any(job_id == job for job_id, _ in candidates):
-        return job
-    if named := [job_id for job_id, name in candidates if name == job]:
-        return named[0]
-
-    prefixed = [job_id for job_id, _ in candidates if job_id.startswith(job)]
-    if len(prefixed) > 1:
-        raise UsageError(
-            f"{job!r} matches {len(prefixed)} jobs: {', '.join(prefixed[:5])}", "use a longer prefix of the job id"
-        )
-    if not prefixed:
-        raise NotFoundError(f"job {job!r} not found", "list jobs with `zrun ls`")
-    return prefixed[0]

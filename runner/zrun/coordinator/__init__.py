@@ -16,6 +16,7 @@ journal. The decisions themselves are made in zrun.decisions. Start with cluster
     commands.py         checks and journals submissions, and commands such as stop
     timers.py           the periodic checks, which include watchdog.py, slowness.py, stop_deadline.py,
                         quiet_nodes.py and chart_samples.py
+    watchdog.py         runs the hang detector, with quick_check.py and suspicions.py
     notifier.py         sends a job's notifications, with webhook.py and launch_messages.py
     embedded.py         the start and end of a coordinator that serves only one job
     follower.py         waits to take over from another coordinator that has the same journal

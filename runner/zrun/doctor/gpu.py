@@ -51,14 +51,9 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
     """Yield each result as soon as its run has ended.
 
     The same training runs three times: under torchrun as the *reference*, under zrun as a *plain* unedited script, and
-    with a Session that suffers faults. A run has `ranks` only if all of them have finished.
+    with a Session that suffers faults.
     """
-    if error := runs.node_check(gpus).error:
-        yield CheckResult("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
-    else:
-        yield CheckResult("node-check", Severity.OK, "computation and all-reduce work on every GPU")
-    if gpus == 1:
-        yield _skipped("peers", "communication between GPUs, and telling the faulty rank from others, need two GPUs")
+    yield from _check_node(runs, gpus)
 
     reference = runs.under_torchrun(gpus)
     if not reference.ranks:
@@ -85,17 +80,19 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
 
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
-    # The faults hit the last rank.
-    yield from _judge_faults(session, faults, gpus - 1)
-    if session.ranks:
-        yield _judge_overlap(runs.spec, session)
-    if session.ranks and repeatable:
-        yield _judge_resume(session, reference, bool(faults))
-    elif session.error and not faults:
-        yield CheckResult("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
+    yield from _judge_session(runs.spec, session, faults, gpus, reference if repeatable else None)
 
     if plain.ranks or session.ranks:
         yield _judge_contexts([plain, session], reference)
+
+
+def _check_node(runs: Runs, gpus: int) -> Iterator[CheckResult]:
+    if error := runs.node_check(gpus).error:
+        yield CheckResult("node-check", Severity.PROBLEM, f"the node check failed: {error}", _NOT_OURS)
+    else:
+        yield CheckResult("node-check", Severity.OK, "computation and all-reduce work on every GPU")
+    if gpus == 1:
+        yield _skipped("peers", "communication between GPUs, and telling the faulty rank from others, need two GPUs")
 
 
 def _repeat_if_different(
@@ -135,6 +132,9 @@ def _step_s(outcomes: Sequence[Outcome]) -> float:
 
 def _is_slower(plains: Sequence[Outcome], references: Sequence[Outcome]) -> bool:
     return _step_s(plains) - _step_s(references) > max(_SLOWER_BY * _step_s(references), _SLOWER_BY_S)
+
+
+# The plain run
 
 
 def _judge_weights(plain: Outcome, reference: Outcome, *, repeatable: bool) -> CheckResult:
@@ -183,6 +183,22 @@ def _judge_pinning(outcome: Outcome) -> CheckResult:
     return CheckResult("pinning", Severity.OK, text)
 
 
+# The run with a Session and faults
+
+
+def _judge_session(
+    spec: JobSpec, session: Outcome, faults: Sequence[str], gpus: int, reference: Outcome | None
+) -> Iterator[CheckResult]:
+    """Judge the recoveries, snapshots and final weights. `reference` is None if torchrun's own weights vary."""
+    yield from _judge_faults(session, faults, faulty_rank=gpus - 1)
+    if session.ranks:
+        yield _judge_overlap(spec, session)
+    if session.ranks and reference is not None:
+        yield _judge_resume(session, reference, bool(faults))
+    elif session.error and not faults:
+        yield CheckResult("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
+
+
 def _possible_faults(spec: JobSpec) -> list[str]:
     """Return the faults from which a job with these settings is meant to recover quickly."""
     if spec.restart.policy == "never":
@@ -215,8 +231,8 @@ _FAULTS: Final = {
 }
 
 
-def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterator[CheckResult]:
-    """Judge whether each fault on `rank` was detected, and whether the job has recovered from it.
+def _judge_faults(session: Outcome, faults: Sequence[str], faulty_rank: int) -> Iterator[CheckResult]:
+    """Judge whether each fault on `faulty_rank` was detected, and whether the job has recovered from it.
 
     Attempt 1 suffers the kill. Attempt 2 should resume, and suffers the hang. Attempt 3 should resume, and finish.
     """
@@ -225,27 +241,31 @@ def _judge_faults(session: Outcome, faults: Sequence[str], rank: int) -> Iterato
     }
     attempts = {attempt["attempt"]: attempt for attempt in session.verdict.get("attempts", ())}
 
-    for number, (fault, check) in enumerate(_FAULTS.items(), 1):
+    for attempt_number, (fault, check) in enumerate(_FAULTS.items(), 1):
         description = check.description
-        incident = incidents.get(number)
-        resumed = attempts.get(number + 1, {}).get("resumed_from")
+        incident = incidents.get(attempt_number)
+        was_reached = attempt_number == 1 or attempts.get(attempt_number, {}).get("resumed_from")
+        resumed = attempts.get(attempt_number + 1, {}).get("resumed_from")
+        is_unfinished_after_last_fault = attempt_number == len(faults) and not session.ranks
+
         if fault not in faults:
             yield _skipped(fault, f"{description}, because {check.skip_reason}")
-        elif number > 1 and not attempts.get(number, {}).get("resumed_from"):
+        elif not was_reached:
             yield _skipped(fault, f"{description}, because the job did not get that far")
-        elif incident is None or (incident["class"], incident["ranks"]) != (check.incident_class, [rank]):
+        elif incident is None or (incident["class"], incident["ranks"]) != (check.incident_class, [faulty_rank]):
             if incident:
                 report = f"reported as: {incident['headline']}"
             else:
                 report = f"not reported: {session.error or 'it ended'}"
-            yield CheckResult(fault, Severity.PROBLEM, f"{description} on rank {rank} was {report}", check.remedy)
-        elif not resumed or (number == len(faults) and not session.ranks):
-            # The next attempt has not resumed, or the training has not finished after the last fault.
+            yield CheckResult(
+                fault, Severity.PROBLEM, f"{description} on rank {faulty_rank} was {report}", check.remedy
+            )
+        elif not resumed or is_unfinished_after_last_fault:
             yield CheckResult(
                 fault, Severity.PROBLEM, f"no recovery from {description}: {session.error}", _PLAIN_RESTART
             )
         else:
-            text = f"{description} on rank {rank} was named, and the job resumed at step {resumed['step']}"
+            text = f"{description} on rank {faulty_rank} was named, and the job resumed at step {resumed['step']}"
             yield CheckResult(fault, Severity.OK, f"{text} from {resumed['tier']}")
 
 
@@ -267,6 +287,9 @@ def _judge_resume(session: Outcome, reference: Outcome, resumed: bool) -> CheckR
         way_out = f"{_NO_OVERLAP}, --set checkpoint.memory_every=off resumes from disk, and {_NO_PINNING}"
         return CheckResult("resume", Severity.PROBLEM, f"{when}, the weights differ from torchrun's", way_out)
     return CheckResult("resume", Severity.OK, f"{when}, the weights are the same as under torchrun")
+
+
+# Both runs under zrun
 
 
 def _judge_contexts(outcomes: Sequence[Outcome], reference: Outcome) -> CheckResult:

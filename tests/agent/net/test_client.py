@@ -12,7 +12,8 @@ from websockets.asyncio.server import ServerConnection, serve
 from websockets.frames import CloseCode
 from websockets.http11 import Request, Response
 
-from zrun.agent.main import Agent, AgentConfig
+from zrun.agent.config import AgentConfig
+from zrun.agent.node_agent import Agent
 from zrun.core.errors import Exit
 from zrun.wire.frames import encode
 from zrun.wire.order import Ack, Leave

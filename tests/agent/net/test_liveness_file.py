@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from zrun.agent.main import _LIVENESS_S, LivenessFile
+from zrun.agent.liveness_file import _LIVENESS_S, LivenessFile
 from zrun.agent.notices import AHEAD_S, NoticeReader
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import structlog
 
-from zrun.agent.main import Agent, AgentConfig
+from zrun.agent.config import AgentConfig
+from zrun.agent.node_agent import Agent
 from zrun.core.run_dir import RunFolder
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
 

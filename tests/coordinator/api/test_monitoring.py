@@ -22,7 +22,7 @@ from zrun.coordinator.api.agents import join
 from zrun.core.auth.tokens import Grant, Scope, derive
 from zrun.core.ipc.time_account import SEES_READS, Account
 from zrun.core.states import FaultClass
-from zrun.decisions.hang.stragglers import Straggler
+from zrun.decisions.hang.straggler_report import Straggler
 from zrun.decisions.job.state import FindingRecord, Incident
 from zrun.wire.findings import Finding
 from zrun.wire.frames import PROTOCOL

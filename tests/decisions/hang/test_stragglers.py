@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
-from zrun.decisions.hang.stragglers import Straggler, StragglerDetector
+from zrun.decisions.hang.straggler_report import Straggler
+from zrun.decisions.hang.stragglers import StragglerDetector
 
 
 def rows(step: int, waits: Sequence[float | None], step_s: float = 0.1) -> dict[int, RankRow]:

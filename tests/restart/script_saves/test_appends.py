@@ -25,7 +25,7 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     monkeypatch.setenv(env.DRILL, Drill(str(tmp_path / "drill")).to_json())
     reported = []
     rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path), pollers=[])
-    appends = Appends(rank, ledger=None, on_metrics=lambda *_: None)
+    appends = Appends(rank, on_metrics=lambda *_: None)
     for name in ("run/saves.jsonl", "spool/rank-0.err", "drill/traces/job/attempt-1.rank-0.jsonl", "spool.csv"):
         appends.on_event(FileEvent(Operation.EXTEND, tmp_path / name, os.O_WRONLY | os.O_APPEND))
     assert reported == [str(tmp_path / "spool.csv")]

@@ -8,7 +8,7 @@ from tests.support.state.snapshot_node import Node, weights
 from zrun.core.errors import LoadError, UnreadableError
 from zrun.core.storage import reads
 from zrun.state.components.train_state import TrainState
-from zrun.state.snapshot import choice, restore
+from zrun.state.snapshot import choice, restore, search
 from zrun.watch.rank.consensus import Consensus
 
 
@@ -37,7 +37,7 @@ def test_it_is_retried_once_and_then_ends_the_attempt(tmp_path, monkeypatch, own
         return restorer.restore(tmp_path / "checkpoints", TrainState(model), {})
 
     monkeypatch.setattr(reads, "PAUSE_S", 0.0)
-    monkeypatch.setattr(restore, "find_local_files", lambda: node.places)
+    monkeypatch.setattr(search, "find_local_files", lambda: node.places)
     monkeypatch.setattr(owner, name, failing)
     with pytest.raises(ending):
         resume()

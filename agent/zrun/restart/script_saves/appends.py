@@ -1,14 +1,6 @@
 """Reports the data files that a script appends to, since a restart would append the same rows again.
 
-There are two cases, with different results:
-
-- Python opens a file for appending. `on_event` sends the agent an APPENDS event with the file's size. It also says
-  whether the script has emptied or deleted the file first, in which case that holds the rows of one attempt only.
-- A file is open for writing in another way, such as a database in native code, and may or may not get its rows twice.
-  `poll` notes it in the *ledger*, the job's log of the script's files. If the job takes no steps, `warn_of_rerun` names
-  it in the next attempt.
-
-Logs are not data, and are left out of both.
+Logs are not data, and are left out.
 """
 
 import os
@@ -41,19 +33,18 @@ _POLL_S: Final = 0.2
 
 
 class Appends:
-    """Finds such files in one rank.
+    """Tells the agent of each data file that Python opens for appending, and of its size.
 
+    It also says whether the script has emptied or deleted the file first, so that it has the rows of one attempt only.
     `on_event` gets each of the script's file operations. It also passes each opening of a metrics file to `on_metrics`.
     """
 
-    def __init__(self, rank: RankContext, ledger: Ledger, on_metrics: Callable[[FileEvent], None]) -> None:
+    def __init__(self, rank: RankContext, on_metrics: Callable[[FileEvent], None]) -> None:
         self._rank = rank
-        self._ledger = ledger
         self._on_metrics = on_metrics
-        self._next_poll_at = 0.0
-        self._seen_base_names: set[str] = set()
-        """The base names of the files that `on_event` or `poll` has seen, which `poll` skips from then on."""
-        self._own_dirs = list_own_folders()
+        self.seen_base_names: set[str] = set()
+        """The base names of the files that are accounted for, which OpenOutputs skips. It adds its own too."""
+        self.own_dirs = list_own_folders()
         self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
         self.emptied: set[str] = set()
@@ -63,7 +54,7 @@ class Appends:
         # `event.path` resolves links, which is too slow for every operation. `event.name` costs nothing.
         name = str(event.name)
         is_opening = event.operation in {Operation.READ, Operation.WRITE, Operation.EXTEND}
-        if is_opening and is_metrics(name) and not name.startswith(self._own_dirs):
+        if is_opening and is_metrics(name) and not name.startswith(self.own_dirs):
             self._on_metrics(event)
 
         if event.flags & os.O_TRUNC or event.is_removal:
@@ -75,15 +66,29 @@ class Appends:
 
         # The file is being opened for appending. A script may do that once per row, so report it only the first time.
         path = os.path.abspath(name)  # noqa: PTH100 - this resolves no link
-        self._seen_base_names.add(Path(path).name)
-        if path in self._reported_paths or path.startswith(self._own_dirs) or not _is_data(path):
+        self.seen_base_names.add(Path(path).name)
+        if path in self._reported_paths or path.startswith(self.own_dirs) or not _is_data(path):
             return
         self._reported_paths.add(path)
         if (size := _size(path)) is not None:
             self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied)
 
+
+class OpenOutputs:
+    """Finds the files that are open for writing in another way, such as a database in native code.
+
+    Those may or may not get their rows twice. `poll` notes them in the *ledger*, the job's log of the script's files.
+    If the job takes no steps, `warn_of_rerun` names them in the next attempt.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, appends: Appends) -> None:
+        self._rank = rank
+        self._ledger = ledger
+        self._appends = appends
+        self._next_poll_at = 0.0
+
     def poll(self, at_boundary: bool) -> None:
-        """Look for files that are open for writing, because `on_event` does not see those that native code opens.
+        """Look for files that are open for writing.
 
         Only zrun's watcher thread looks. A call from the training thread, which has `at_boundary`, does nothing.
         """
@@ -93,7 +98,7 @@ class Appends:
         training = training_of(self._rank)
         if training.uses_session or training.step:
             return  # `warn_of_rerun` is only for jobs that take no steps
-        if len(self._seen_base_names) > _MAX_REPORTED:
+        if len(self._appends.seen_base_names) > _MAX_REPORTED:
             return
 
         with suppress(OSError):  # no descriptor is left for the listing
@@ -106,10 +111,14 @@ class Appends:
         self._next_poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 
     def _record_open_file(self, path: Path) -> None:
-        if path.name in self._seen_base_names or str(path) in self.emptied or _NOT_DATA.search(str(path)):
+        if (
+            path.name in self._appends.seen_base_names
+            or str(path) in self._appends.emptied
+            or _NOT_DATA.search(str(path))
+        ):
             return
-        self._seen_base_names.add(path.name)
-        if not str(path).startswith(("/dev/", *self._own_dirs)) and path.exists():
+        self._appends.seen_base_names.add(path.name)
+        if not str(path).startswith(("/dev/", *self._appends.own_dirs)) and path.exists():
             self._ledger.append("open", path=str(path))
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:

@@ -95,7 +95,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
         Announcer(rank, tracker)
     rank.step_listeners.append(tracker.step_counted)
     training_of(rank).update_listeners.append(tracker.before_update)
-    rank.pollers.extend((tracker.recorder.open_save.poll, tracker.appends.poll))
+    rank.pollers.extend((tracker.recorder.open_save.poll, tracker.open_outputs.poll))
 
     # An extra save must hide zrun's own file operations from the tracker, and listen to those of the script.
     extras = extra_saves_of(rank)

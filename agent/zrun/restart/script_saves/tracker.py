@@ -16,7 +16,7 @@ from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files
-from zrun.restart.script_saves.appends import Appends
+from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent
@@ -107,9 +107,10 @@ class Tracker:
             removed=self._removed,
         )
 
-        self.appends = Appends(rank, ledger, operations.on_metrics_opened)
+        self.appends = Appends(rank, operations.on_metrics_opened)
         """Reports the data files to which a restart would append the same rows."""
-        self.appends.warn_of_rerun(self.entries)
+        self.open_outputs = OpenOutputs(rank, ledger, self.appends)
+        self.open_outputs.warn_of_rerun(self.entries)
         self.listeners: list[Callable[[FileEvent], object]] = [
             self.output.on_event,
             self.appends.on_event,

@@ -51,7 +51,7 @@ class StepChecks:
         self._rank = rank
         self._weights = weights
         self._training = training_of(rank)
-        self._steps = optimizer_steps_of(rank)
+        self._optimizer_steps = optimizer_steps_of(rank)
 
     @cached_property
     def recorder(self) -> StepRecorder:
@@ -81,12 +81,14 @@ class StepChecks:
         attempts = range(save.attempt, self._rank.attempt)[:_SEARCHED_ATTEMPTS]
         self._saved_step = save.step
         self._follow_rates(save)
-        if self._training.source is not StepSource.OPTIMIZERS:
+        if self._training.source is StepSource.OPTIMIZERS:
+            self._compare_plain_loop(save, reference, attempts)
+        else:
             records = self.recorder.read(save.attempt, save.step)
             self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
-            return
 
-        # The rest is for a plain loop. Its loss is compared too, within a tolerance that is narrower on a CPU.
+    def _compare_plain_loop(self, save: SaveId, reference: Reference, attempts: range) -> None:
+        """Compare a loop without a framework. That includes its loss, within a tolerance that is narrower on a CPU."""
         on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
         # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU. Nothing was
         # rounded if each loaded weight has one of the digests from the time of the save.
@@ -118,7 +120,7 @@ class StepChecks:
         """Record and compare the step that `optimizer` is about to complete."""
         # With several optimizers, as in a GAN, the first update counts the step. The later ones belong to that step,
         # whose number is then `training.step` already.
-        completes_step = self._steps.may_complete_step(optimizer)
+        completes_step = self._optimizer_steps.may_complete_step(optimizer)
         if self.rates is not None:
             step = self._training.step + 1 if completes_step else self._training.step
             results = self.rates.add(step, live_objects.real_optimizer(optimizer), at_once=step in self.to_record)
@@ -149,26 +151,23 @@ class StepChecks:
         return measured
 
     def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
-        """Measure the values that can be compared in this kind of loop.
-
-        loop            in each measured step                     also in the first step after the save
-        a framework's   torch's generators                        weights, optimizer moments, loss scale
-        plain           all global generators, loss               loss scale
-        captured        as plain, and learning rates, weights     nothing more
-        """
+        """Measure the values that can be compared in this kind of loop."""
         from zrun.restart.verify import loop_measures  # it imports torch
 
         # Before the first update after a save, the state is still the saved one. But under torch.compile, this hook may
         # run only after the update (`is_late`).
         sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
+
         if self._training.source is StepSource.FRAMEWORK:
             parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}
             if sees_saved_state:
                 parts |= loop_measures.measure_state(optimizer)
-        else:
-            parts = loop_measures.measure_draws_and_loss()
-            if self._rank.settings.capture_loop:
-                return parts | loop_measures.measure_rates_and_weights(optimizer)
+                parts[Part.SCALER] = loop_measures.measure_scaler(optimizer)
+            return parts
+
+        parts = loop_measures.measure_draws_and_loss()
+        if self._rank.settings.capture_loop:
+            return parts | loop_measures.measure_rates_and_weights(optimizer)
         if sees_saved_state:
             parts[Part.SCALER] = loop_measures.measure_scaler(optimizer)
         return parts

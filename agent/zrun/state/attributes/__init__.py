@@ -4,5 +4,5 @@
 
     attributes    finds them, with `class_names` and `fingerprints`
     saver         chooses those to save, with `records` and `unsavable`
-    restoration   puts them back, with `markers` and `edited_script`
+    restoration   puts them back, with `markers`, `marker_verdicts` and `edited_script`
 """

@@ -7,13 +7,8 @@ An *owner* is an object whose attributes are saved, such as a callback. Each att
     "callback.writer"    {"omitted": "the reason"}  a value that could not be saved
 
 The attribute name SELF stands for the owner's own state_dict().
-
-An attribute is not restored if it is exempt, if an edit has removed it, or if it is a *marker*: a flag such as
-`self.hooks_registered`, which stands for work that was lost with the old process. Whatever may make the training differ
-is reported.
 """
 
-import inspect
 import re
 from collections.abc import Collection, Mapping
 from copy import deepcopy
@@ -28,15 +23,14 @@ from zrun.state.attributes.attribute_values import Unpacker, is_clock
 from zrun.state.attributes.attributes import SELF, Attributes
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.edited_script import EditedScript
-from zrun.state.attributes.effects import Effects
 from zrun.state.attributes.fingerprints import is_stateful
-from zrun.state.attributes.markers import Verdict, judge_marker
+from zrun.state.attributes.marker_verdicts import MarkerVerdicts
+from zrun.state.attributes.markers import Verdict
 from zrun.state.attributes.method_source import MethodSource
-from zrun.state.attributes.records import TOO_LONG, are_equal, has_objects, is_plain, read_old_devices, split_path
+from zrun.state.attributes.records import TOO_LONG, has_objects, is_plain, read_old_devices, split_path
 from zrun.state.attributes.unsavable import HINT
 from zrun.state.data import generators
 from zrun.state.data.walker import attributes_of, set_attribute
-from zrun.watch.objects.digests import SCALARS
 from zrun.watch.rank.context import current_rank
 
 _ABSENT: Final = "it does not exist when training begins"
@@ -82,8 +76,7 @@ class Restoration:
         self._clocks = clocks
         self._source = source
 
-        self._verdicts: dict[str, Verdict] = {}
-        self._verdicts_by_class: dict[tuple[type, str], Verdict] = {}
+        self._markers = MarkerVerdicts(finder, source)
         self._owners: dict[str, Any] = {}
         self._unpacker = Unpacker(finder, {}, lambda *_: None)
         """Turns saved values into live ones. This one is a placeholder, which each `apply` replaces."""
@@ -109,15 +102,7 @@ class Restoration:
         return self.restored
 
     def _restore_all(self, set_up: Collection[str], *, final: bool) -> None:
-        # Say that `self.writer` could not be saved, and the restart lacks it. Restoring `self.has_writer = True` would
-        # keep the script from creating it. So no plain value of an owner with a missing object is restored.
-        missing_by_owner: dict[str, str] = {}
-        for path in [path for path in self._records if self._is_missing(path, set_up)]:
-            if reason := self._reason_to_leave(path):
-                self.left[path] = reason
-            elif not self._is_covered_by_state_dict(path):
-                missing_by_owner[split_path(path)[0]] = path
-
+        missing_by_owner = self._find_missing_objects(set_up)
         causes_of_start_over: set[str] = set()
         for path in sorted(self._records, key=self._restore_order):
             owner_path = split_path(path)[0]
@@ -129,6 +114,8 @@ class Restoration:
                 continue
             if self._is_covered_by_state_dict(path):
                 continue
+            # Say that `self.writer` could not be saved, and the restart lacks it. Restoring `self.has_writer = True`
+            # would keep the script from creating it. So the plain values of such an owner are not restored.
             if owner_path in missing_by_owner and is_plain(record):
                 causes_of_start_over.add(missing_by_owner[owner_path])
                 self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
@@ -137,12 +124,22 @@ class Restoration:
                 self._restore(path, final=final)
             except Exception as error:  # also from a load_state_dict() of the script
                 self.problems[path] = message_of(error) or type(error).__name__
-                if has_objects(record):
+                if has_objects(record):  # now these objects are missing too
                     missing_by_owner.setdefault(owner_path, path)
 
         for path in causes_of_start_over:
             reason = self.problems.get(path, "it cannot be saved")
             self.problems[path] = f"{reason}, so the plain values of its owner start over too"
+
+    def _find_missing_objects(self, set_up: Collection[str]) -> dict[str, str]:
+        """Return an object that each owner will lack after the restore, as in {"callback": "callback.writer"}."""
+        missing_by_owner: dict[str, str] = {}
+        for path in [path for path in self._records if self._is_missing(path, set_up)]:
+            if reason := self._reason_to_leave(path):
+                self.left[path] = reason
+            elif not self._is_covered_by_state_dict(path):
+                missing_by_owner[split_path(path)[0]] = path
+        return missing_by_owner
 
     def report(self, *, quiet: bool) -> None:
         """Say which edits the restore has overridden and, unless `quiet`, what may make the training differ."""
@@ -159,7 +156,7 @@ class Restoration:
                 hint = _REMOVED_HINT if problem == _ABSENT and sources.was_edited() else HINT
                 rank.report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", hint)
         for path in sorted(self.restored):
-            if self._verdicts.get(path) is Verdict.UNSURE:
+            if self._markers.is_unsure(path):
                 message = f"{path} was restored, so the script skips work that may have been lost with its process"
                 hint = f"If that work has to be done again after a restart, add --set checkpoint.transient={path}."
                 rank.report_risk(NOT_RESTORED, message, hint)
@@ -211,7 +208,8 @@ class Restoration:
             return None
         if self._was_removed(path, owner):
             return _REMOVED
-        if self._verdict(path, owner) is Verdict.PROCESS:
+        # A flag such as `self.hooks_registered` must start over, because the new process does not have the hooks.
+        if self._markers.judge(path, owner, self._records[path], self._is_saved) is Verdict.PROCESS:
             return "it describes work that was lost with the process"
         return None
 
@@ -230,32 +228,6 @@ class Restoration:
         is_mentioned = key in self._finder.names(owner).script or key in self._finder.names(owner).inherited
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
 
-    def _verdict(self, path: str, owner: Any) -> Verdict:
-        """Return whether the attribute is ordinary STATE, a marker of the old PROCESS, or zrun is UNSURE.
-
-        The answer is cached, because it depends on the live value, which the first restore overwrites.
-        """
-        if path not in self._verdicts:
-            key = split_path(path)[1]
-            record = self._records[path]
-            saved = record.get("tensors")
-            live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
-            may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
-            # Only a flag or set can be a marker. It is judged if no load hook sets it and the restore would change it.
-            is_candidate = may_be_marker and key not in self._finder.load_hook_names and not are_equal(live, saved)
-            self._verdicts[path] = self._judge(owner, key) if is_candidate else Verdict.STATE
-        return self._verdicts[path]
-
-    def _judge(self, owner: Any, key: str) -> Verdict:
-        """Judge a possible marker from the source of the owner's methods, once for all instances of its class."""
-        if (type(owner), key) not in self._verdicts_by_class:
-            try:
-                verdict = judge_marker(owner, key, self._source, Effects(self._finder, self._source, self._is_saved))
-            except Exception:  # odd source must not cost the whole state
-                verdict = Verdict.UNSURE
-            self._verdicts_by_class[type(owner), key] = verdict
-        return self._verdicts_by_class[type(owner), key]
-
     def _is_saved(self, owner: Any, key: str) -> bool:
         """Whether this attribute has a saved value, other than the reading of a clock."""
         name = next((name for name, candidate in self._owners.items() if candidate is owner), None)
@@ -267,8 +239,10 @@ class Restoration:
     def _restore(self, path: str, *, final: bool) -> None:
         owner_path, key = split_path(path)
         record = self._records[path]
-        if record.get("omitted") or owner_path not in self._owners:
-            raise CheckpointError(record.get("omitted") or _ABSENT)
+        if reason := record.get("omitted"):
+            raise CheckpointError(reason)
+        if owner_path not in self._owners:
+            raise CheckpointError(_ABSENT)
         if "omitted" in record:
             return  # the reason is empty: a start hook makes this value
 
@@ -317,14 +291,7 @@ class Restoration:
 
     def _fill(self, name: str, built: Any, keys: list[str]) -> None:
         """Restore the attributes `keys` of an object that the Unpacker has just built. Exempt ones become None."""
-        if added := self._source.set_by_constructor(type(built)).difference(keys):
-            try:  # an edit has given the class more attributes
-                first_values = attributes_of(type(built)())
-            except Exception:
-                raise CheckpointError(f"a {type(built).__name__} in it lacks the new attribute {min(added)}") from None
-            for key in added & first_values.keys():
-                set_attribute(built, key, first_values[key])
-
+        self._add_new_attributes(built, keys)
         self.built.add(name)
         for key in keys:
             path = f"{name}.{key}"
@@ -335,6 +302,16 @@ class Restoration:
             else:
                 self.built.discard(name)
                 raise CheckpointError(f"a {type(built).__name__} in it cannot be built without its attribute {key}")
+
+    def _add_new_attributes(self, built: Any, saved_keys: list[str]) -> None:
+        """If an edit has added attributes to the class's `__init__`, take their values from a new instance."""
+        if added := self._source.set_by_constructor(type(built)).difference(saved_keys):
+            try:
+                first_values = attributes_of(type(built)())
+            except Exception:
+                raise CheckpointError(f"a {type(built).__name__} in it lacks the new attribute {min(added)}") from None
+            for key in added & first_values.keys():
+                set_attribute(built, key, first_values[key])
 
 
 def _outer_paths(path: str) -> list[str]:

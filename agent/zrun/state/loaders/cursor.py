@@ -1,17 +1,11 @@
 """The data cursor, which returns a stream to a batch after a restart. Trainer, Lightning and Session all use it.
 
-A *stream* is an IterableDataset, which cannot skip by index. A *pass* is one iteration over a loader.
+A *stream* is an IterableDataset, which cannot skip by index. So the cursor regularly takes a *mark*, the stream's own
+state_dict(), and keeps the digests of the latest batches.
 
-    while training   A `Track` counts a loader's batches, and keeps the digests of the last ones. Now and then, its
-                     source takes a `Mark`: the stream's own state_dict() before one batch.
-    in a save        The cursor stores a mark from before the last trained batch, and the digests since.
-    in a resume      It loads the mark, reads up to the position, and compares the digests. The ranks then agree on
-                     whether they keep the seek, or read the epoch again.
-
-The cursor works on the loader inside the framework's wrappers, so it does not matter how far those read ahead.
-
-For example, a save after batch 1000 stores a mark from batch 900. The *seek* loads that mark and reads up to 997, which
-is `unread`. The caller reads and drops the last three batches, and training continues with batch 1001.
+For example, a save after batch 1000 stores a mark from batch 900. A resume *seeks*: it loads that mark, reads up to
+batch 997, and compares the digests. The caller never gets those 997 batches, so they are `unread`. It reads and drops
+the last three itself. If the seek fails on any rank, all ranks read the epoch again from its start.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -46,11 +40,11 @@ class Cursor:
         an epoch    begin_pass, [the framework iterates], state_dict, ..., end_pass
         a resume    load_state_dict, seek, [the framework iterates, and drops the last trained batches], ...
 
-    `begin_pass` and `seek` hook the loaders' `__iter__` until the framework has called it. So a callback that looks at
-    a batch later on gets a pass of its own. With `gather`, `seek` is collective.
+    A *pass* is one iteration over a loader. `begin_pass` and `seek` hook the loaders' `__iter__` only until the
+    framework has called it, so a later pass by a callback is left alone. With `gather`, `seek` is collective.
 
-    Each loader has a LoaderCursor, which does the work on the `base`, the loader inside the wrappers. This class
-    installs the hooks and combines the outcomes. Its Guard turns an error in the bookkeeping into a warning.
+    Each loader has a LoaderCursor, which works on the `base`, the loader inside the framework's wrappers. So it does
+    not matter how far those read ahead. This class installs the hooks and combines the outcomes.
     """
 
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
@@ -64,7 +58,7 @@ class Cursor:
         self._gather = gather
         self._guard = Guard("the data cursor", self._rank.warn)
         self._cursors: list[LoaderCursor] = []
-        self._awaited: list[LoaderCursor] = []
+        self._not_yet_iterated: list[LoaderCursor] = []
         """The cursors whose loader the framework has yet to iterate in this epoch."""
         self._saved: list[dict[str, Any]] = []
         """Each cursor's loaded state, until the seek uses it."""
@@ -93,21 +87,21 @@ class Cursor:
         if self._patches is None:
             return
         with self._guard:
-            self._awaited = list(self._cursors)
+            self._not_yet_iterated = list(self._cursors)
             for cursor in self._cursors:
                 self._patches.around("DataLoader.__iter__", self._iterate, on=type(cursor.base))
 
     def _iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        """Wrap a loader's `__iter__`: follow the pass if it is an awaited one, and leave any other alone."""
-        cursor = next((cursor for cursor in self._awaited if cursor.base is loader), None)
+        """Wrap a loader's `__iter__`: follow the pass if it is the epoch's first, and leave any other alone."""
+        cursor = next((cursor for cursor in self._not_yet_iterated if cursor.base is loader), None)
         if cursor is None:
             return original(loader)
         is_seek_to_come = any(saved.get("position") for saved in self._saved)
         if is_seek_to_come:
             return self._iterate_after_seek(loader)
 
-        self._awaited.remove(cursor)
-        if not self._awaited:
+        self._not_yet_iterated.remove(cursor)
+        if not self._not_yet_iterated:
             self.close()
         return cursor.follow(partial(original, loader))
 
@@ -127,7 +121,7 @@ class Cursor:
 
     def close(self) -> None:
         """Remove the hooks of a pass that has not begun."""
-        self._awaited = []
+        self._not_yet_iterated = []
         if self._patches is not None:
             self._patches.remove()
 
@@ -169,13 +163,15 @@ class Cursor:
             reading: Surrounds each read.
 
         """
-        # A pass has a track once it has begun. If a wrapper has begun one already, it is too late to seek.
+        # A `track` counts the batches of a running pass. If a wrapper has begun one already, it is too late to seek.
         has_begun = any(cursor.track is not None for cursor in self._cursors)
         cursors_with_state = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
         self._saved = []
         self.close()
 
-        outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in cursors_with_state if unread]
+        outcomes = []
+        if unread:
+            outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in cursors_with_state]
         self._agree_on_outcome(outcomes)
 
         # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
@@ -233,12 +229,13 @@ class Cursor:
 
         With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
         """
-        # `is_followed` is false if a rank has no stream. That rank skips by index, and would miss the gather below.
-        if not self.outcome.is_followed or position != COMPARED_BATCHES or position >= target:
+        if position != COMPARED_BATCHES or position >= target or self._rank.settings.strict:
             return False
-        # A strict job never gives up. Nor does one that has rejected a doubtful seek: it did so because reading again
-        # is quick, and finishing that read leaves a position to which later resumes can seek.
-        if self.outcome.quality != Quality.FAILED or self._rank.settings.strict:
+        if not self.outcome.is_followed:
+            return False  # some rank has no stream, and skips by index, so it would miss the gather below
+        # A doubtful seek is rejected only if reading again is quick. Finishing that read leaves a position to which
+        # later resumes can seek.
+        if self.outcome.quality != Quality.FAILED:
             return False
 
         has_other_order = first_batches.have_other_order()

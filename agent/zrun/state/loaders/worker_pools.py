@@ -1,11 +1,10 @@
 """Hooks torch's DataLoader, so that the rank can save and restore the random generators of its workers.
 
-It changes no batch, and never waits for a worker. Each worker is started in a wrapper that reports its generators with
-every batch. The hooks keep a `Followed` record for each loader, and a `Pool` for the workers of each of its iterators,
-which collects those reports.
+Each worker is started in a wrapper that reports its generators with every batch, and a `Pool` collects the reports of
+one iterator's workers. The hooks change no batch, and never wait for a worker.
 
-A *pass* is one iteration over a loader, and a *request* is the indices of one batch. A *mark* has all workers'
-generators at one point. A resume asks for such a start through `Followed.next_pass`.
+To resume at batch 10, the caller puts that position into the loader's `Followed.next_pass`, along with a *mark*: the
+workers' seed and generators at that point. The next *pass*, or iteration over the loader, then starts from there.
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -37,15 +36,6 @@ class PoolFollower:
     """Follows every loader with persistent workers, and any other once `follow` has been called for it.
 
     Persistent workers may start long before it is known that they matter, as in an evaluation before the training.
-
-    torch reaches `create` for each new iterator, and `_create_worker` for each worker. Whenever the iterator asks its
-    sampler for indices, it reaches `prepare` before and `request` after. To resume at batch 10:
-
-    1. loader_workers.py sets `next_pass.plan` to position 10 and its mark. The framework begins a pass.
-    2. `_create_worker` starts any new workers with the mark's seed.
-    3. In the first `prepare`, `record.skip` is 10: the hook that calls it will drop that many batches from the sampler.
-    4. torch deals out batches to its workers in turn, so the pool advances to the worker that would load batch 10.
-    5. The pass is now at the plan's position. The pool sends each worker its saved generators, ahead of any request.
     """
 
     def __init__(self) -> None:
@@ -72,23 +62,28 @@ class PoolFollower:
         return [(loader, pool) for loader, pool in pools if pool is not None]
 
     def create(self, original: Callable[..., None], iterator: Any, loader: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Wrap `__init__`: give torch a loader whose multiprocessing context starts reporting workers."""
+        """Wrap the `__init__` of torch's iterator, which starts the workers."""
         loader_view = loader
         with self.guard:
             wanted = loader in self._loaders or (
                 loader.persistent_workers and not training_of(current_rank()).uses_session
             )
             if wanted and not self.guard.disabled:
-                pool = Pool(self.follow(loader), loader)
-                self._pools[iterator] = pool
-                context = loader.multiprocessing_context or torch.multiprocessing
-                process = functools.partial(self._create_worker, context, iterator, loader)
-                loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
-                # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
-                if pool.followed.next_pass.stream_parts is not None:
-                    pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.next_pass.stream_parts)
-                    loader_view = _View(loader_view, worker_init_fn=pool.seeking)
+                loader_view = self._add_pool(iterator, loader)
         original(iterator, loader_view, *args, **kwargs)
+
+    def _add_pool(self, iterator: Any, loader: Any) -> "_View":
+        """Create the iterator's pool. Return a stand-in for the loader, through which torch calls `_create_worker`."""
+        pool = Pool(self.follow(loader), loader)
+        self._pools[iterator] = pool
+        context = loader.multiprocessing_context or torch.multiprocessing
+        process = functools.partial(self._create_worker, context, iterator, loader)
+        loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
+        # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
+        if pool.followed.next_pass.stream_parts is not None:
+            pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.next_pass.stream_parts)
+            loader_view = _View(loader_view, worker_init_fn=pool.seeking)
+        return loader_view
 
     def _create_worker(self, context: Any, iterator: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
         """Stand in for `context.Process`, with which torch creates a worker."""
@@ -98,16 +93,18 @@ class PoolFollower:
         return context.Process(*args, **options)
 
     def prepare(self, iterator: Any, record: PassRecord) -> None:
-        """Tell the iterator's pool that a request follows."""
+        """Tell the pool that its iterator is about to ask the sampler for the indices of a batch."""
         if (pool := self._pools.get(iterator)) is not None:
             # The pass that `start` begins must load no batch. With `is_empty`, its sampler seems exhausted.
             record.is_empty = pool.followed.next_pass.only_starts_workers
             pool.before_request(iterator)
+            # A resume at batch 10 drops 10 batches from the sampler. torch deals out batches to its workers in turn, so
+            # the pool advances to the worker that would load batch 10, and sends each worker its saved generators.
             if record.skip:
                 pool.skipped(iterator, record.skip)
 
     def request(self, iterator: Any, _record: PassRecord, indices: Any) -> Any:
-        """Tell the iterator's pool what is requested."""
+        """Tell the pool which indices the sampler has returned."""
         if (pool := self._pools.get(iterator)) is not None:
             pool.requested(iterator, indices)
         return indices
@@ -150,7 +147,7 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
     arguments[seed_at] = pool.seed
 
     answers = iterator._worker_result_queue
-    # The queue of requests is the only other argument of the same type as the queue of answers.
+    # The queue of requests (batches of indices) is the only other argument of the same type as the queue of answers.
     (requests,) = (argument for argument in arguments if type(argument) is type(answers) and argument is not answers)
     setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking)
 
@@ -162,7 +159,7 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
 
 
 class _View:
-    """An object with some other attributes. The object itself stays as it is."""
+    """Stands in for `target`, with some attributes replaced. The target itself stays as it is."""
 
     def __init__(self, target: Any, **attributes: Any) -> None:
         self._viewed = target

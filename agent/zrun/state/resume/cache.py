@@ -3,30 +3,27 @@
 Nobody has asked for them, so they must not fill the user's disk, or make the framework's own saves fail. zrun therefore
 keeps only one, writes it only while there is room, and deletes it once it is of no use. ManagedTraining asks the Cache
 before each timed checkpoint.
-
-Ranks and attempts tell each other of a full disk and of requested saves through the *ledger*, a record of events that
-the tracker of the script's files keeps.
 """
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
-from zrun.formats.checkpoint import frozen_store, pruning
+from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, Successor
-from zrun.formats.checkpoint.directory import CheckpointInfo, scan
-from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy, find_successor
-from zrun.restart.script_saves import hooks, room
+from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.retention import find_successor
+from zrun.restart.script_saves import room
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.state.components.progress import SaveOutcome
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk import space
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.resume.cache_contents import DELETED, REQUESTED, WRITTEN, CacheContents
 from zrun.state.resume.cache_settings import sets_interval, sets_retention
 from zrun.state.resume.full_disk import FullDisk
 from zrun.state.saves.state_saver import StateSaver
@@ -37,10 +34,6 @@ from zrun.watch.steps.training import training_of
 
 _RESERVED_COPIES: Final = 2
 """Disk space that must remain for the framework's own saves, in checkpoints."""
-_WRITTEN: Final = "cache-written"
-_REQUESTED: Final = "save-requested"
-_DELETED: Final = "cache-deleted"
-"""The three names above are ledger events."""
 
 
 class Cache:
@@ -53,9 +46,8 @@ class Cache:
     - The script has run out of space on the same file system. The rank that notices this deletes it, and the job writes
       no timed one until the disk has room again.
 
-    Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. A checkpoint
-    that is pinned, that `zrun save` has requested, or to which someone has added files, is never deleted here. No
-    method is collective.
+    Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. No method is
+    collective.
 
     The order of calls is `connect`, `training_begins`, then `admits` before and `save_ended` after each timed save, and
     at last `training_ended`.
@@ -72,23 +64,21 @@ class Cache:
         )
         """Whether the checkpoints are a cache. Otherwise they are the user's, and none is deleted here."""
         self._guard = Guard.calling(self._warn_of_error)
-        self._tracker = hooks.current()
+        self._contents = CacheContents(context, self._directory, self._guard, may_delete=self._enabled)
 
         self._has_free_space = True
         """Whether the last measurement of the disk has found enough room."""
-        self._copies = 0
+        self._needed_copies = 0
         """How many checkpoints the disk must have room for."""
         self._checkpoint_bytes = 0
-        self._events = {entry["event"] for entry in self._tracker.entries} if self._tracker is not None else set()
-        """The kinds of ledger event that earlier attempts or this object have recorded."""
         self._full_disk = FullDisk(context, self._directory)
         """Remembers that a write has really failed for lack of space, which a quota can cause despite free space."""
-        self._awaits_first = settings.fresh
+        self._is_fresh_and_unsaved = settings.fresh
         """The job was started with --fresh, and zrun has not written a checkpoint since."""
 
     @property
     def was_deleted(self) -> bool:
-        return _DELETED in self._events
+        return DELETED in self._contents.events
 
     @property
     def was_full(self) -> bool:
@@ -104,7 +94,7 @@ class Cache:
         if self._enabled and checkpoints.frozen is not None:
             checkpoints.frozen.treat_as_cache(
                 may_store=lambda: not self.was_full,
-                is_requested=lambda step: step in self._requested_steps(),
+                is_requested=lambda step: step in self._contents.requested_steps(),
             )
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
@@ -114,15 +104,15 @@ class Cache:
         if self._context.rank != 0:
             return
         frozen = self._saver.checkpoints.frozen
-        self._copies = space.Retention(keep_last).copies + _RESERVED_COPIES
+        self._needed_copies = space.Retention(keep_last).copies + _RESERVED_COPIES
         self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
     def _check_room(self, disk: space.Room) -> None:
         """Take a new measurement, and warn if it rules out timed checkpoints. `disk.needed` is the size of one."""
         self._checkpoint_bytes = disk.needed
-        self._has_free_space = disk.fits(self._copies)
+        self._has_free_space = disk.fits(self._needed_copies)
         if not self.admits():
-            lack = f"has {format_size(disk.free)} free and needs {format_size(disk.needed * self._copies)}"
+            lack = f"has {format_size(disk.free)} free and needs {format_size(disk.needed * self._needed_copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
@@ -136,20 +126,23 @@ class Cache:
         """
         # The checkpoints are `unshared` if the nodes do not see the same directory.
         is_shared = not self._saver.checkpoints.unshared
-        return self._enabled and is_shared and not self._awaits_first and not sets_interval(self._context.settings)
+        return (
+            self._enabled and is_shared and not self._is_fresh_and_unsaved and not sets_interval(self._context.settings)
+        )
 
     def admits(self) -> bool:
         """Examine the disk again, and return whether it has room for a timed checkpoint."""
         if self._enabled and self._context.rank == 0:
-            self._full_disk.check_again(self._checkpoint_bytes, self._copies)
+            self._full_disk.check_again(self._checkpoint_bytes, self._needed_copies)
         if not self._has_free_space:  # others may have freed space since
-            self._has_free_space = space.measure_after(self._checkpoint_bytes, self._directory).fits(self._copies)
+            disk = space.measure_after(self._checkpoint_bytes, self._directory)
+            self._has_free_space = disk.fits(self._needed_copies)
         return self._has_free_space and not self.was_full
 
     def requested(self, step: int) -> None:
         """Record that the user has asked for the checkpoint of `step`. The supervisor's own requests do not count."""
         if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
-            self._record(_REQUESTED, step=step)
+            self._contents.record(REQUESTED, step=step)
 
     def save_ended(self, outcome: SaveOutcome) -> None:
         """Check the room again, and delete what the save supersedes. Runs on the thread that has written it."""
@@ -167,15 +160,18 @@ class Cache:
         if (saved := outcome.saved) is None:
             return
 
-        self._awaits_first = False
+        self._is_fresh_and_unsaved = False
         # The save's own pruning spares the checkpoint that this attempt has resumed from. The cache does not need it.
-        self._delete(Successor(saved.step), keep_newest=True)
-        # Once per job, tell the user of the checkpoint that nobody has asked for.
+        self._contents.delete(Successor(saved.step), keep_newest=True)
+        self._announce_once(saved.step, saved.bytes)
+
+    def _announce_once(self, step: int, size: int) -> None:
+        """Once per job, tell the user of the checkpoint that nobody has asked for."""
         with self._guard:
-            if _WRITTEN not in self._events and saved.step not in self._requested_steps():
-                self._record(_WRITTEN)
+            if WRITTEN not in self._contents.events and step not in self._contents.requested_steps():
+                self._contents.record(WRITTEN)
                 self._context.say(
-                    f"zrun's checkpoint is in {self._directory} and takes {format_size(saved.bytes)}. It is "
+                    f"zrun's checkpoint is in {self._directory} and takes {format_size(size)}. It is "
                     "deleted when the job has succeeded; to keep it, set checkpoint.keep.last=1"
                 )
 
@@ -193,9 +189,9 @@ class Cache:
         if recorder_of(self._context).finite_loss() is not False:
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
-                    self._delete(self._last_save())
+                    self._contents.delete(self._last_save())
             with self._guard:
-                disposable = [checkpoint.step for checkpoint in self._find(Occasion.JOB_SUCCEEDED)]
+                disposable = [checkpoint.step for checkpoint in self._contents.find(Occasion.JOB_SUCCEEDED)]
 
         with self._guard:
             frozen_store.remove_unused(self._directory)
@@ -219,7 +215,7 @@ class Cache:
         """Delete the cache, because a write of the script has run out of space."""
         self._full_disk.record()
         self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails
-        size = self._delete(Occasion.DISK_FULL)
+        size = self._contents.delete(Occasion.DISK_FULL)
         with self._guard:
             size += frozen_store.remove_unused(self._directory)
         if size:
@@ -227,53 +223,3 @@ class Cache:
                 f"the disk or the quota is full, so zrun has deleted its own checkpoint ({format_size(size)}), and "
                 "writes no timed ones until there is room"
             )
-
-    def _delete(self, ground: Successor | Occasion, *, keep_newest: bool = False) -> int:
-        """Delete the checkpoints that belong to the cache, and return their size.
-
-        `ground` justifies the deletion: either a newer state that stays, or an occasion such as a full disk.
-        """
-        size = 0
-        if not self._enabled:
-            return size
-        with self._guard:
-            for checkpoint in self._find(ground, keep_newest=keep_newest):
-                assert checkpoint.manifest is not None
-                # Report it first: a rank that is failing may be ended during a long deletion.
-                self._context.note(RankEventKind.PRUNED, pruned=[checkpoint.step])
-                if pruning.remove(self._directory, checkpoint.path):
-                    size += checkpoint.manifest.bytes
-            pruning.empty_trash(self._directory)  # another rank may have been first, and still be deleting
-        if size:
-            self._record(_DELETED)
-        return size
-
-    def _find(self, ground: Successor | Occasion, *, keep_newest: bool = False) -> list[CheckpointInfo]:
-        """Return the checkpoints that belong to the cache and may go. Raises OSError."""
-        if not (checkpoints := scan(self._directory, tensors=False)):
-            return []
-        if keep_newest:
-            checkpoints = _superseded(checkpoints)
-
-        # A Session's checkpoints are the user's, and no cache. They lack the key "training", the id of a training that
-        # zrun saves unasked.
-        cached = [
-            checkpoint
-            for checkpoint in checkpoints
-            if checkpoint.manifest is not None and "training" in checkpoint.manifest.fingerprint
-        ]
-        return pruning.select_deletable(self._directory, cached, ground, self._requested_steps())
-
-    def _requested_steps(self) -> set[int]:
-        entries = self._tracker.ledger.read() if self._tracker is not None else ()
-        return {entry["step"] for entry in entries if entry["event"] == _REQUESTED}
-
-    def _record(self, event: str, **fields: Any) -> None:
-        self._events.add(event)
-        if self._tracker is not None:
-            self._tracker.ledger.append(event, **fields)
-
-
-def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
-    """Return the checkpoints that go if only the newest is kept, and no step is protected."""
-    return [fate.found for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]

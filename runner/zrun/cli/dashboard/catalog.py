@@ -9,7 +9,8 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.client import registry, slurm_record
 from zrun.client.disk_use import add_disk_use, without_deleted
-from zrun.client.lookup import Target, as_shown, choose, read_json
+from zrun.client.job_argument import choose
+from zrun.client.lookup import Target, as_shown, read_json
 from zrun.client.stored import StoredSpec
 from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE

@@ -153,7 +153,8 @@ def agent(
         return keep_alive([word for word in sys.orig_argv if word != "--respawn"], embedded if own_env else None)
     with long_lived_objects():
         _import_structlog()
-        from zrun.agent.main import AgentConfig, run_agent
+        from zrun.agent.config import AgentConfig
+        from zrun.agent.main import run_agent
 
     notice = notice_file or _path_from_variable(env.NOTICE_FILE)
     config = AgentConfig(

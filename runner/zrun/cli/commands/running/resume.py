@@ -23,7 +23,8 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
-from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json, repeat_batch_script
+from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
+from zrun.client.resume_hints import repeat_batch_script
 from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError, ZrunError

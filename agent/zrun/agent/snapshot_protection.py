@@ -1,0 +1,59 @@
+"""Gets a job's snapshot written to disk before the node loses its allocation.
+
+A requeue by Slurm loses all nodes' memory. Normally, the coordinator orders the write. But it runs on the job's first
+node, and if that node is lost, this happens:
+
+1. While its snapshot is not on disk, this node keeps renewing a file in the run directory, the *hold*.
+2. Whoever wants to requeue the job marks that file and waits. The next renewal sets `is_requeue_announced`.
+3. Since the coordinator is silent too, the agent stops the ranks. OutlookChanged makes the job's state machine
+   write the snapshot without an order.
+4. After the write, `holds_requeue` is false, and `allow_requeue` removes the hold.
+"""
+
+import time
+from typing import Final
+
+from zrun.agent.decisions import events as e
+from zrun.agent.decisions.snapshots import holds_requeue
+from zrun.agent.job.runner import JobRunner
+from zrun.formats import requeue_hold
+
+_QUIET_S: Final = 3.0
+"""Once the coordinator has been silent this long, the agent checks at this interval whether a requeue is waiting."""
+
+
+def protect_snapshot(
+    job: JobRunner,
+    now: float,
+    *,
+    quiet_s: float,
+    is_leaving: bool,
+    is_first_node_gone: bool,
+    has_other_slurm_nodes: bool,
+) -> None:
+    """Tell the job whether the node may lose its allocation, and have a requeue wait for its snapshot.
+
+    `quiet_s` is the time since the last contact with the coordinator. `is_leaving` says that the node is shutting down.
+    """
+    is_coordinator_silent = quiet_s >= _QUIET_S
+    state = job.machine.state
+    is_requeue_due = is_coordinator_silent and job.storage.is_requeue_announced
+    outlook = e.OutlookChanged(is_leaving, is_first_node_gone or is_requeue_due)
+    if outlook != state.outlook:
+        job.feed(outlook)
+    if is_requeue_due and not job.idle:
+        _stop_for_requeue(job)
+
+    if has_other_slurm_nodes and holds_requeue(state):
+        job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
+    else:
+        job.storage.allow_requeue()
+
+
+def _stop_for_requeue(job: JobRunner) -> None:
+    """Stop a job before its requeue. It can save only on one node: several need the coordinator to agree on a step."""
+    why = "Slurm has removed the first node from the job"
+    if job.machine.state.has_peers:
+        job.feed(e.Partitioned(why, time.time()))
+    else:
+        job.feed(e.GracefulShutdown(job.spec.preempt.grace_s, why))

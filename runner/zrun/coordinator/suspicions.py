@@ -1,0 +1,85 @@
+"""Journals the hang detector's suspicions: adds the script's lines to them, omits repeats, and withdraws them.
+
+`job.journaled` says what the journal has already.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
+
+from msgspec import structs
+
+from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.jobs.record import JobRecord
+from zrun.decisions.events import RankPath, Suspected, Suspended
+from zrun.decisions.hang.paths import add_source_lines
+from zrun.wire.report import JobReport
+
+_Value = TypeVar("_Value")
+
+
+def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport], paths: list[RankPath]) -> Suspected:
+    """Add the newest snapshot, which the patience depends on, and the source lines once the stacks were taken.
+
+    `event.ranks` are the suspects. In a deadlock or mismatch, `event.sides` has one rank of each party. `paths`
+    describes the different ways that the ranks have taken through the script, for the kinds of hang that have them.
+    """
+    incident = job.state.open_incident
+    # Only the nodes that have already collected the stacks for this incident have current source lines.
+    collected = [
+        report for report in reports if incident and incident.suspicion and report.collected == incident.number
+    ]
+    lines = {rank: line for report in collected for rank, line in report.source_lines.items()}
+    loader_lines = {rank: line for report in collected for rank, line in report.loader_lines.items()}
+    calls = {rank: call for report in collected for rank, call in report.source_calls.items()}
+
+    first_suspect = str(event.ranks[0])
+    return structs.replace(
+        event,
+        # The host of a stalled GPU has run ahead, so its line says nothing about the stall.
+        where=None if event.on_device else lines.get(first_suspect),
+        side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
+        loader_line=loader_lines.get(first_suspect),
+        calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
+        paths=add_source_lines(paths, by_rank(lines), by_rank(calls)),
+        snapshot_step=min((report.memory.step if report.memory else 0 for report in reports), default=0),
+    )
+
+
+def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
+    """Return whether the event is new. After a restart, the detector repeats what the journal has."""
+    if isinstance(event, Suspended):
+        return event.stopped != job.journaled.suspended
+    journaled = job.journaled.suspected
+    if event.cleared:
+        return journaled is not None
+    if journaled is None:
+        return True
+
+    # The texts and durations change with time, so only the substance is compared.
+    if {path.where for path in journaled.paths} != {path.where for path in event.paths}:
+        return True
+    fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
+    return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
+
+
+def clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:
+    suspicion = job.journaled.suspected
+    if suspicion is not None and suspicion.attempt == job.watch.attempt:
+        cluster.emit(
+            job.id,
+            Suspected(
+                suspicion.attempt,
+                suspicion.ranks,
+                suspicion.kind,
+                provable=False,
+                roll_call="progress resumed",
+                because=[because],
+                cleared=True,
+                blind_s=suspicion.blind_s,
+            ),
+        )
+
+
+def by_rank(values: Mapping[str, _Value]) -> dict[int, _Value]:
+    """Convert the keys to numbers, because a report has its ranks as text."""
+    return {int(rank): value for rank, value in values.items() if rank.isdecimal()}
