@@ -124,6 +124,7 @@ class LoopState:
         self._header_reads_loader = is_fed
 
         self._safe_point = frame, feeders
+        # Each level of the nest is one loop. They may be in different functions, so each has its depth in the stack.
         stack = self._nest.own.frames(frame)
         self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
         return True
@@ -162,6 +163,7 @@ class LoopState:
         self.loaded = state
 
     def _take(self, frame: FrameType, feeders: Feeders) -> dict[str, Any]:
+        """Walk the script's variables from the step loop's `frame`, check them, and build the state."""
         if self._passes.problem is not None:
             raise RefusalError(self._passes.problem)
         surroundings.check_threads(self._nest.own)
@@ -171,13 +173,15 @@ class LoopState:
         # The survey records the models and optimizers only by name, because the TrainState saves their contents.
         held = names_by_id(self.held())
         survey = GraphSurvey(self.history, held, self._header_changes.names())
+        # A scope is a set of variables to start from. `only_live` omits those that the script will not read again.
         scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
         graph = survey.run(scopes)
 
+        # A resume evaluates an inner header such as `range(count)` again, so `count` must not change during that loop.
         self._header_changes.check(self.marks, survey.watched)
         _check_optimizer_is_reached(survey, held)
         _check_persistent_workers(survey, self.history.changed)
-        self._libraries.check(survey.values)
+        self._libraries.check(survey.values)  # the globals of libraries are not saved, so they must not change
 
         under_way = _number_passes(feeding, survey)
         facts = Facts(
