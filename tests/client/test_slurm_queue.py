@@ -85,7 +85,7 @@ def test_a_viewer_names_a_suspension_as_the_cause_of_silence(run, fake_slurm, ca
     begin(run, "RUNNING")
     fake_slurm.jobs["7"]["JobState"] = "SUSPENDED"
     viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=False, outside_allocation=True)
-    assert viewer._poll_status(0.0) is None
+    assert viewer._poller.poll_status(0.0) is None
     assert "Slurm job 7: SUSPENDED" in capsys.readouterr().err
 
 
@@ -93,7 +93,7 @@ def test_a_signal_that_follows_a_stop_is_not_announced_as_a_preemption(run, caps
     begin(run, "STOPPING")
     slurm_queue.prevent_requeue(run)
     viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=True)
-    viewer._request(("preempt", {}), "SIGTERM: {}")
+    viewer._stopper._request(("preempt", {}), "SIGTERM: {}")
     assert "SIGTERM: stopping" in capsys.readouterr().err
 
 

@@ -12,8 +12,9 @@ from zrun.core.resume_advice import for_torchrun_form
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.launch import command_record, runs, same_command
+from zrun.launch import command_record, runs
 from zrun.launch.same_command import Command
+from zrun.launch.start import adoption
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -216,9 +217,9 @@ def test_a_run_of_an_earlier_release_continues_after_a_requeue_or_on_request(lau
 def test_a_checkpoint_directory_that_a_live_command_uses_is_not_taken(tmp_path, monkeypatch):
     spec = replace(SPEC, checkpoint=replace(SPEC.checkpoint, dir=str(tmp_path / "volume")))
     Command(tmp_path, spec).record(runs.make_folder(tmp_path, "train"))
-    monkeypatch.setattr(same_command, "LOCK_STAYS_S", 0)
+    monkeypatch.setattr(adoption, "LOCK_STAYS_S", 0)
     with pytest.raises(UsageError, match="still using"):
-        same_command._wait_until_unused(tmp_path / "volume", "train-0000aa", print)
+        adoption._wait_until_unused(tmp_path / "volume", "train-0000aa", print)
 
 
 @pytest.mark.parametrize(

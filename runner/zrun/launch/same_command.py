@@ -11,8 +11,6 @@ A command's *identity* is its settings, words and environment variables, apart f
 (identity/). Two commands are the same if their identities are.
 """
 
-import fcntl
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -27,13 +25,10 @@ import msgspec
 from zrun.client.lookup import coordinator_responds, is_supervised
 from zrun.client.stored import read_spec
 from zrun.core import env, sources
-from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
-from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
-from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
@@ -44,13 +39,11 @@ from zrun.launch.identity.invocation import Invocation, settings_of
 from zrun.launch.identity.job_changes import list_changes
 from zrun.launch.identity.values import Differences, digest
 from zrun.launch.past_runs import StoredRun
+from zrun.launch.start import adoption
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.launch.supervisor.start import LOCK_STAYS_S
 from zrun.spec.job import JobSpec
 
-_IN_USE_LOCK: Final = "command.lock"
-"""The lock in `checkpoint.dir` that a command holds, so that no other command adopts its run meanwhile."""
 _POLL_S: Final = 0.25
 
 
@@ -134,17 +127,16 @@ class Command:
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
 
-        # A copy in zrun's control folder beside the checkpoints outlives the run directory, and allows an adoption.
+        # A copy beside the checkpoints outlives the run directory.
         if (directory := self._checkpoint_dir()) is not None:
-            with suppress(OSError):  # the ranks report a directory that they cannot write
-                make_shared_folder(directory / CONTROL)
-                record.write(directory / CONTROL)
-                fcntl.flock(_open_lock(directory), fcntl.LOCK_SH | fcntl.LOCK_NB)  # held until this process exits
+            adoption.leave_record(directory, record)
 
     def resume_advice(self, job: str) -> str:
         """Return how to continue a run that has checkpoints in `checkpoint.dir`, or "" if that is impossible."""
         possible = (self.runs_dir / job).is_dir() or self._checkpoint_dir() is not None
         return f"resume that run with --resume={job}" if possible else ""
+
+    # Comparing the command with earlier runs
 
     def has_launched(self, folder: RunFolder) -> bool:
         """Whether this very command, with the same variables, has launched the run last."""
@@ -185,35 +177,23 @@ class Command:
         directory = parse_location(self.spec.checkpoint.dir)
         return directory if isinstance(directory, Path) and directory.is_absolute() else None
 
+    # A run whose directory is gone
+
     def _adopt(self, job: str = "") -> RunChoice | None:
         """Continue a run whose directory is gone, as in a replacement pod, from its checkpoints in `checkpoint.dir`.
 
         `job` is the id from `--resume=JOB`, if any. Returns the run with a new directory, or None if there is none.
-
-        The run keeps its id, and its attempts go on counting, so its checkpoints and their fencing stay valid.
         """
         if (directory := self._checkpoint_dir()) is None or self.spec.checkpoint.resume == "never":
             return None
 
-        record = command_record.read(directory / CONTROL)
+        record = adoption.read_record(directory)
         # Without `--resume=JOB`, the record beside the checkpoints names the run.
         if not job:
             if record is None or not self._may_adopt(record):
                 return None
             job = record.folder.job
-
-        try:
-            manifests = [checkpoint.manifest for checkpoint in scan(directory, tensors=False) if checkpoint.manifest]
-            if not manifests or any((saved.job, saved.name) != (job, self.spec.name) for saved in manifests):
-                return None
-            _wait_until_unused(directory, job, self.say)
-            last_attempt = max([*claimed_by(directory), *(saved.attempt for saved in manifests)])
-        except OSError:
-            return None  # reported by runs.check_checkpoints
-
-        folder = runs.make_folder(self.runs_dir, self.spec.name, job)
-        text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
-        return RunChoice(folder, text, earlier_attempts=last_attempt)
+        return adoption.adopt(directory, job=job, name=self.spec.name, runs_dir=self.runs_dir, say=self.say)
 
     def _may_adopt(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
@@ -378,32 +358,3 @@ def _was_deleted(output: Path, runs_dir: Path) -> bool:
             and nearest_existing.stat().st_dev == runs_dir.stat().st_dev
         )
     return False
-
-
-def _open_lock(directory: Path) -> int:
-    return os.open(directory / CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-
-
-def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:
-    """Raises UsageError if the run's previous command is still alive, in a place that cannot be seen from here."""
-    import tenacity  # only now: few launches adopt a run, and all should start quickly
-
-    def announce(state: tenacity.RetryCallState) -> None:
-        if state.attempt_number == 1:
-            say(f"zrun: waiting for {job} to release {directory}")
-
-    retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception_type(BlockingIOError),
-        stop=tenacity.stop_after_delay(LOCK_STAYS_S),
-        wait=tenacity.wait_fixed(_POLL_S),
-        before_sleep=announce,
-    )
-    handle = _open_lock(directory)
-    try:
-        retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except tenacity.RetryError:
-        raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None
-    except OSError:
-        pass  # without locks, the checkpoints' fencing still stops the older writer
-    finally:
-        os.close(handle)

@@ -21,12 +21,12 @@ MakeRun = Callable[..., RunFolder]
 VIEWER = """
 import signal, subprocess, sys
 from pathlib import Path
-from zrun.cli.launcher import follow
+from zrun.cli.launcher import follow, polling
 from zrun.client.lookup import Target
 from zrun.cli.main import _report_error
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
-follow.GONE_AFTER_S = 0.5
+polling.GONE_AFTER_S = 0.5
 folder = RunFolder(Path(sys.argv[1]))
 start = lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)
 try:
@@ -371,11 +371,11 @@ def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
 
 
 def test_a_signal_is_passed_on_before_the_run_directory_is_read(make_run, monkeypatch):
-    from zrun.cli.launcher import follow
+    from zrun.cli.launcher import follow, stopping
 
     done = []
-    monkeypatch.setattr(follow.Viewer, "_send_request", lambda _: done.append("sent"))
-    monkeypatch.setattr(follow, "running_launch", lambda _: done.append("read"))
+    monkeypatch.setattr(stopping.JobStopper, "send_pending", lambda _: done.append("sent"))
+    monkeypatch.setattr(stopping, "running_launch", lambda _: done.append("read"))
     folder = make_run("gpt2-0000aa", state="RUNNING")
     follow.Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)._on_signal(signal.SIGTERM)
     assert done == ["sent", "read"]

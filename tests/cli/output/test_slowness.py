@@ -3,7 +3,7 @@
 from tests.decisions.playbook import heard, running
 
 from zrun.cli.commands.inspecting.status import describe_status
-from zrun.cli.launcher.follow import collect_notices
+from zrun.cli.output.notices import collect_notices
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account
 from zrun.decisions.events import FindingReported

@@ -7,7 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.ipc.group_position import GroupPosition
-from zrun.decisions.hang.wait_graph import WaitCause, describe_mismatch, find_wait_cause
+from zrun.decisions.hang.mismatches import describe_mismatch
+from zrun.decisions.hang.wait_cause import WaitCause
+from zrun.decisions.hang.wait_graph import find_wait_cause
 
 WORLD, ROWS, COLUMNS = 1, 2, 3
 

@@ -14,8 +14,8 @@ from zrun.core.ipc.heartbeat_reader import CollectiveRecord
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import RankPath, RollCalled
 from zrun.decisions.hang.collective_names import find_modules
+from zrun.decisions.hang.mismatches import describe_mismatch
 from zrun.decisions.hang.paths import find_paths
-from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.spec.job import Restart
 from zrun.wire.report import Doing, JobReport

@@ -6,7 +6,7 @@ import pytest
 from tests.decisions.playbook import fails, killed, running
 
 from zrun.cli.commands.inspecting.status import describe_status
-from zrun.cli.launcher.follow import collect_notices
+from zrun.cli.output.notices import collect_notices
 from zrun.cli.output.verdict import format_verdict
 from zrun.client.job import final_code
 from zrun.decisions.views.decoding import decode, decode_status

@@ -13,7 +13,7 @@ from tests.worker.hooked import install
 from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
-from zrun.restart.resume import call_matching, identity, settings, source
+from zrun.restart.resume import call_matching, run_check, settings, source
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import choose_source
@@ -137,7 +137,7 @@ def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, t
     """The rank reports it and waits to be killed. The exception is the last resort."""
     reported = []
     monkeypatch.setattr(
-        identity,
+        run_check,
         "time",
         SimpleNamespace(monotonic=float, time=time.time, sleep=lambda _: reported.extend(capsys.readouterr())),
     )

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zrun.restart.resume import framework_checkpoints, identity, source
+from zrun.restart.resume import framework_checkpoints, run_check, source
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
 
@@ -18,7 +18,7 @@ def restart(attempt, monkeypatch):
         rank.heartbeat = SimpleNamespace(has_flag=lambda _: False)
         monkeypatch.setattr(framework_checkpoints, "current_rank", lambda: rank)
         monkeypatch.setattr(source, "current_rank", lambda: rank)
-        monkeypatch.setattr(identity, "_KILLED_WITHIN_S", 0)
+        monkeypatch.setattr(run_check, "_KILLED_WITHIN_S", 0)
 
     start(1)
     return start

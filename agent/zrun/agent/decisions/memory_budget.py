@@ -12,18 +12,6 @@ more valuable uses leave of them:
 
 For example, with a pool of 300 GiB, a reserve of 8 GiB and a save of 100 GiB, zrun may allocate min(200, 300 - 16 -
 100) = 184 GiB. If it holds all of that, it frees nothing until training has shrunk the pool to 204 GiB.
-
-These are the exceptions:
-
-- Snapshots and mirrors outlive the ranks, so they must also leave room for the ranks' peak during the next set-up.
-- A use that was given up but does not shrink, such as the copy that a save is writing, is *stuck*. Its memory no longer
-  counts as part of the pool.
-- After the job has run out of host memory, everything is given up. A second failure would end the job, so the uses are
-  not tried one by one.
-- A use that is too small to matter beside the ranks is always allowed.
-
-Nodes that share a host each decide for an equal share of its free memory and of what must stay free. So their pools add
-up to the host's, although none of them knows what the others hold.
 """
 
 from collections.abc import Mapping
@@ -76,7 +64,11 @@ class Reading:
     state: int = 0
     """What a save of the script may copy to this node, or 0 until a rank has captured the state."""
     nodes: int = 1
-    """How many of the job's nodes are on this host. `free`, `limit` and `state` are those of the whole host."""
+    """How many of the job's nodes are on this host. `free`, `limit` and `state` are those of the whole host.
+
+    Each node decides for an equal share of them. So the nodes' pools add up to the host's, although none of them knows
+    what the others hold.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,12 +94,76 @@ class _Freeing(NamedTuple):
     held: int
 
 
+@dataclass(slots=True)
+class _MemoryRoom:
+    """The memory that one decision hands out to the uses, the most valuable first. All amounts are this node's."""
+
+    pool: int
+    lowest_pool: int
+    """The lowest recent pool. New allocations must fit into it, whereas what zrun may keep depends on `pool`."""
+    reserve: float
+    save_bytes: int
+    extra_for_setup: int
+    """How much more than now the ranks will need during the set-up after a restart.
+
+    Snapshots and mirrors are still there at that time, so their limits also apply to a pool that is this much smaller.
+    """
+    negligible: int
+
+    kept: int = 0
+    """What the uses so far hold now."""
+    planned: int = 0
+    """What they are expected to grow to."""
+    lasting: int = 0
+    """The part of `planned` that outlives the ranks."""
+
+    def is_too_much(self, held: int, stuck_bytes: int) -> bool:
+        """Whether the next use holds more than it may keep. The `stuck_bytes` that others fail to free are lost."""
+        return held > max(self.negligible, _keepable(self.pool - stuck_bytes, self.reserve) - self.kept)
+
+    def blocks_setup(self, use: Use, held: int) -> bool:
+        """Whether the use would leave too little for the set-up after a restart."""
+        if use not in _OUTLIVE_RANKS or not self.extra_for_setup:
+            return False
+        return held > max(self.negligible, _keepable(self.pool - self.extra_for_setup, self.reserve) - self.lasting)
+
+    def allot(self, use: Use, held: int, snapshot_bytes: int) -> int:
+        """Return up to how much the use may grow, and set aside what it is expected to take.
+
+        Suppose that zrun may allocate 184 GiB, and a snapshot has 60:
+
+            use         held   allowed   `planned` afterwards
+            SNAPSHOTS   60     184       120, because a second snapshot will follow
+            STAGING     60     64        180
+            STANDBYS    2      4         182
+            MIRRORS     0      2         182
+        """
+        limit = _allocatable(self.lowest_pool, self.reserve, self.save_bytes) - self.planned
+        if use in _OUTLIVE_RANKS:
+            limit = min(limit, _allocatable(self.lowest_pool - self.extra_for_setup, self.reserve) - self.lasting)
+        allowed = max(held, self.negligible, int(limit))
+
+        expected = max(held, min(allowed, 2 * snapshot_bytes)) if use is Use.SNAPSHOTS else held
+        self.kept += held
+        self.planned += expected
+        if use in _OUTLIVE_RANKS:
+            self.lasting += expected
+        return allowed
+
+    def left_for_save(self) -> int:
+        """Return what a save of the script can use: the rest after twice the reserve and all that zrun may allocate."""
+        return int(self.lowest_pool - 2 * self.reserve - _allocatable(self.lowest_pool, self.reserve, self.save_bytes))
+
+
 class MemoryBudget:
     """Remembers the ranks' peaks and the latest shortage across attempts, and derives the limits from each reading."""
 
     def __init__(self) -> None:
         self.after_oom = False
-        """An attempt of the job has run out of host memory, on any node."""
+        """An attempt of the job has run out of host memory, on any node.
+
+        Everything is then given up. A second failure would end the job, so the uses are not tried one by one.
+        """
         self._setup_peaks: dict[int, int] = {}
         """The most that each local rank has used before its first step."""
         self._ranks_peak = 0
@@ -124,83 +180,52 @@ class MemoryBudget:
         self._setup_peaks[local_rank] = max(size, self._setup_peaks.get(local_rank, 0))
 
     def decide(self, reading: Reading, now: float) -> Limits:
-        """Apply the rules at the top of this module to a reading.
-
-        The loop serves the most valuable use first. Suppose that zrun may allocate 184 GiB, and a snapshot has 60:
-
-            use         held   allowed   `planned` afterwards
-            SNAPSHOTS   60     184       120, because a second snapshot will follow
-            STAGING     60     64        180
-            STANDBYS    2      4         182
-            MIRRORS     0      2         182
-
-        `allocation_limit` only stops growth. A shortage begins when a use holds more than its `keep_limit`.
-        """
+        """Return what each use may hold now, and which uses must be freed."""
         setup_peak = sum(self._setup_peaks.values())
         self._ranks_peak = max(self._ranks_peak, setup_peak, reading.ranks or 0)
-        negligible = int(_NEGLIGIBLE_SHARE * self._ranks_peak)
-        reserve = min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes
         self._save_bytes = reading.state or self._save_bytes
-        save_bytes = self._save_bytes // reading.nodes
-
-        pool = reading.free // reading.nodes + sum(reading.held.values())
+        room = self._measure_room(reading, setup_peak, now)
         stuck = self._stuck_uses(reading, now)
-        # What zrun may keep depends on the current pool, and what it may allocate on the lowest recent one.
-        lowest_pool = min(pool, self._shortage_pool) if now < self._shortage_until else pool
-        # How much more than now the ranks will need during the set-up after a restart.
-        extra_for_setup = 0 if reading.ranks is None else max(0, setup_peak - reading.ranks)
 
         allowed: dict[Use, int] = {}
         given_up: list[Use] = []
         # Once `why` is set, the current use and all later ones are given up.
         why = "the job has run out of host memory" if self.after_oom else ""
-        kept = 0  # what the more valuable uses hold now
-        planned = 0  # what they are expected to grow to
-        lasting = 0  # the part of `planned` that outlives the ranks
         for use in Use:
             held = reading.held.get(use, 0)
-            # Memory that another use fails to free is lost to this one.
-            usable_pool = pool - sum(reading.held[other] for other in stuck - {use})
-            keep_limit = _keepable(usable_pool, reserve) - kept
-            allocation_limit = _allocatable(lowest_pool, reserve, save_bytes) - planned
-
-            if not why and held > max(negligible, keep_limit):  # a shortage begins
+            stuck_bytes = sum(reading.held[other] for other in stuck - {use})
+            if not why and room.is_too_much(held, stuck_bytes):  # a shortage begins
                 why = f"only {reading.free >> 20} MiB of host memory are free"
-                self._shortage_pool = lowest_pool
+                self._shortage_pool = room.lowest_pool
                 self._shortage_until = now + REMEMBER_S
 
-            # Snapshots and mirrors are still there during the next set-up, so both limits also apply to the smaller
-            # pool of that time.
-            blocks_setup = False
-            if use in _OUTLIVE_RANKS:
-                setup_allocation_limit = _allocatable(lowest_pool - extra_for_setup, reserve) - lasting
-                setup_keep_limit = _keepable(pool - extra_for_setup, reserve) - lasting
-                allocation_limit = min(allocation_limit, setup_allocation_limit)
-                blocks_setup = extra_for_setup > 0 and held > max(negligible, setup_keep_limit)
-
-            if why or blocks_setup:
-                allowed[use] = negligible
-                if held > negligible:
+            if why or room.blocks_setup(use, held):
+                allowed[use] = room.negligible
+                if held > room.negligible:
                     given_up.append(use)
-                continue
-
-            allowed[use] = max(held, negligible, int(allocation_limit))
-            expected = max(held, min(allowed[use], 2 * reading.snapshot)) if use is Use.SNAPSHOTS else held
-            kept += held
-            planned += expected
-            if use in _OUTLIVE_RANKS:
-                lasting += expected
+            else:
+                allowed[use] = room.allot(use, held, reading.snapshot)
 
         self._freeing = {use: self._watch_freeing(use, reading.held[use], now) for use in given_up}
         if given_up and not why:  # there is no shortage, so `blocks_setup` was the cause
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
 
-        # A save of the script can use whatever is left after twice the reserve and all that zrun may allocate.
-        unallocated = lowest_pool - 2 * reserve - _allocatable(lowest_pool, reserve, save_bytes)
-        for_state = max(self._save_bytes, reading.nodes * int(unallocated))
-        return Limits(allowed, tuple(given_up), why if given_up else "", negligible, for_state)
+        for_state = max(self._save_bytes, reading.nodes * room.left_for_save())
+        return Limits(allowed, tuple(given_up), why if given_up else "", room.negligible, for_state)
+
+    def _measure_room(self, reading: Reading, setup_peak: int, now: float) -> _MemoryRoom:
+        pool = reading.free // reading.nodes + sum(reading.held.values())
+        return _MemoryRoom(
+            pool=pool,
+            lowest_pool=min(pool, self._shortage_pool) if now < self._shortage_until else pool,
+            reserve=min(_MAX_RESERVE, max(_MIN_RESERVE, _RESERVE_SHARE * reading.limit)) / reading.nodes,
+            save_bytes=self._save_bytes // reading.nodes,
+            extra_for_setup=0 if reading.ranks is None else max(0, setup_peak - reading.ranks),
+            negligible=int(_NEGLIGIBLE_SHARE * self._ranks_peak),
+        )
 
     def _stuck_uses(self, reading: Reading, now: float) -> set[Use]:
+        """Return the uses that were given up but do not shrink, such as the copy that a save is writing."""
         return {
             use
             for use, freeing in self._freeing.items()

@@ -7,12 +7,8 @@ diagnostics are collected. An Ending begins at one of three stages, and moves to
     End.TERM   the ranks get SIGTERM
     End.KILL   the shim kills all of the job's processes
 
-The agent proposes the common step in each rank's *control block*, the part of the heartbeat block that carries
-requests. Stopping never relies on the ranks agreeing among themselves.
-
-If a signal has caused the stop, such as Slurm's SIGUSR1, the script still gets that signal. Ranks that zrun saves for
-pass it to the script's handler after the save (watch/rank/sigterm.py), set Flag.HANDED_OVER, and have the rest of the
-time to end. Other ranks get it in place of SIGTERM.
+The agent proposes the common step (stop_step.py) in each rank's *control block*, the part of the heartbeat block that
+carries requests. Stopping never relies on the ranks agreeing among themselves.
 """
 
 from typing import Final
@@ -20,10 +16,10 @@ from typing import Final
 from zrun.agent.decisions.actions import SignalRanks, WriteControlBlocks
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
-from zrun.agent.decisions.stop_step import drive_common, write_request
+from zrun.agent.decisions.stop_step import drive_common, drive_single_node
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
-from zrun.decisions.stop_step import RankPosition, StopProposal, advance_proposal, propose
+from zrun.decisions.stop_step import StopProposal
 from zrun.wire.order import End, Ending
 from zrun.wire.report import Doing
 
@@ -116,18 +112,23 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     if ending.how == End.KILL or not living or _handlers_are_done(state):
         state.kill(ending.why)
     elif record.termed_at is not None:
-        # The ranks already have their signal. A newer order can bring the kill forward, but not delay it.
-        record.kill_at = min(record.kill_at, max(record.ending_until, record.termed_at + LAST_GRACE_S))
-        if state.now >= record.kill_at:
-            state.kill(f"{ending.why} (alive {state.now - record.termed_at:.1f} s after TERM)")
+        _kill_when_due(state, record.termed_at, ending.why)
     elif ending.how == End.SAVE and _can_stop_together(state, living) and state.now < record.ending_until:
         # With several nodes, the step is negotiated through the coordinator.
-        negotiate_step = drive_common if state.has_peers else drive_stop
+        negotiate_step = drive_common if state.has_peers else drive_single_node
         negotiate_step(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
         # If the script's own next save is due soon, the signal waits `hold_s` for it, unless a rank has failed.
         # `failing=False` leaves out exceptions that are still propagating, which the script may yet catch.
         _term(state, living, ending)
+
+
+def _kill_when_due(state: NodeState, termed_at: float, why: str) -> None:
+    """Kill ranks that have outlived their signal. A newer order can bring the kill forward, but not delay it."""
+    record = state.record
+    record.kill_at = min(record.kill_at, max(record.ending_until, termed_at + LAST_GRACE_S))
+    if state.now >= record.kill_at:
+        state.kill(f"{why} (alive {state.now - termed_at:.1f} s after TERM)")
 
 
 def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
@@ -138,7 +139,9 @@ def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
 def _handlers_are_done(state: NodeState) -> bool:
     """Whether all ranks have entered the script's signal handler, and waiting for them is of no more use.
 
-    That is so if the time is up, or if some ranks have exited and all others are stuck in a collective.
+    If a signal has caused the stop, such as Slurm's SIGUSR1, a rank first saves. It then passes the signal to the
+    script's handler (watch/rank/sigterm.py), and sets Flag.HANDED_OVER. The handlers may run until the time is up, or
+    until some ranks have exited and all others are stuck in a collective.
     """
     record = state.record
     if not all(Flag.HANDED_OVER in worker.flags for worker in record.workers.values()):
@@ -166,44 +169,19 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     # of the kind END there, which needs no step. `state.out` lists the actions that the agent is to carry out.
     record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.out.append(WriteControlBlocks(record.ask, grace_s, ending.why))
+    state.out.append(SignalRanks([worker.rank for worker in living], _choose_signal(living, ending), ending.why))
 
+
+def _choose_signal(living: list[WorkerRecord], ending: Ending) -> str:
+    """Return the name of the signal that asks the ranks to end."""
     # A script that saves for itself gets the signal that zrun has received, since its handler may save on that one.
     zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
     signal_name = "TERM" if zrun_saves else ending.signal
     # WARNED means that the scheduler's warning signal has already reached a rank directly.
     if signal_name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
         # Their handler must not run twice. SIGCONT does nothing, but makes their exit count as caused by zrun.
-        signal_name = "CONT"
-    state.out.append(SignalRanks([worker.rank for worker in living], signal_name, ending.why))
-
-
-def drive_stop(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
-    """Negotiate the common step on a single node.
-
-    `record.ask` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
-
-    1. `propose` picks step 43, one after the furthest rank, and `write_request` puts it in the control blocks.
-    2. Each rank that sees it in time acknowledges its sequence number as `ack_seq`, and waits at step 43.
-    3. Once all have acknowledged it, `advance_proposal` confirms it, and the ranks act on it. If a rank has instead
-       passed step 43 unawares, a later step is proposed under the next number, and the waiting ranks go on.
-    """
-    record = state.record
-    positions = [
-        RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
-        for worker in record.workers.values()
-        if worker.alive and worker.heartbeat is not None and Flag.STOPPED_SAFE not in worker.flags
-    ]
-    if not positions:
-        return
-
-    before = record.ask
-    if before is None or before.kind != kind:
-        record.ask = propose(positions, kind, record.next_sequence())
-    else:
-        record.ask = advance_proposal(before, positions)
-    if record.ask != before:
-        record.sequence = record.ask.sequence
-        write_request(state, record.ask, within_s, why)
+        return "CONT"
+    return signal_name
 
 
 def drive_save(state: NodeState) -> None:
@@ -217,10 +195,10 @@ def drive_save(state: NodeState) -> None:
             drive_common(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
         return
 
-    # Requests are numbered. Clearing `ask` makes `drive_stop` begin a new proposal.
+    # Requests are numbered. Clearing `ask` makes `drive_single_node` begin a new proposal.
     if latest_request > state.save_taken and not record.saving:
         state.save_taken = latest_request
         record.saving = True
         record.ask = None
     if record.saving:
-        drive_stop(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
+        drive_single_node(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")

@@ -1,7 +1,7 @@
-"""The node's side of choosing a step at which the ranks of several nodes stop or save.
+"""The node's side of choosing a step at which all ranks stop or save.
 
-The node reports the earliest feasible step, the coordinator picks one (decisions/job/common_step.py), and the node
-writes it to its ranks' control blocks.
+A job's only node chooses by itself, in `drive_single_node`. With several nodes, each reports its earliest feasible
+step, the coordinator picks one (decisions/job/common_step.py), and the node writes it to its ranks' control blocks.
 
 A control block is the part of a rank's heartbeat block that carries the agent's requests. For example:
 
@@ -20,7 +20,7 @@ from zrun.agent.decisions.actions import WriteControlBlocks
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
 from zrun.core.ipc.heartbeat import Flag, StopKind
-from zrun.decisions.stop_step import MAX_MARGIN, RankPosition, StopProposal, advance_proposal
+from zrun.decisions.stop_step import MAX_MARGIN, RankPosition, StopProposal, advance_proposal, propose
 from zrun.wire.order import CommonStep
 from zrun.wire.report import CommonAnswer
 
@@ -33,6 +33,35 @@ def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str
     if (ending := state.record.ending) is not None and ending.signalled:
         ask = replace(ask, signal=getattr(signal, f"SIG{ending.signal}", 0))
     state.out.append(WriteControlBlocks(ask, within_s, why))
+
+
+def drive_single_node(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
+    """Negotiate the common step on a single node.
+
+    `record.ask` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
+
+    1. `propose` picks step 43, one after the furthest rank, and `write_request` puts it in the control blocks.
+    2. Each rank that sees it in time acknowledges its sequence number as `ack_seq`, and waits at step 43.
+    3. Once all have acknowledged it, `advance_proposal` confirms it, and the ranks act on it. If a rank has instead
+       passed step 43 unawares, a later step is proposed under the next number, and the waiting ranks go on.
+    """
+    record = state.record
+    positions = [
+        RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
+        for worker in record.workers.values()
+        if worker.alive and worker.heartbeat is not None and Flag.STOPPED_SAFE not in worker.flags
+    ]
+    if not positions:
+        return
+
+    before = record.ask
+    if before is None or before.kind != kind:
+        record.ask = propose(positions, kind, record.next_sequence())
+    else:
+        record.ask = advance_proposal(before, positions)
+    if record.ask != before:
+        record.sequence = record.ask.sequence
+        write_request(state, record.ask, within_s, why)
 
 
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:

@@ -1,40 +1,26 @@
-"""Establishes which of the job's trainings a call of `train()` or `fit()` is, and ends a job that has the wrong one.
+"""Establishes which of the job's trainings a call of `train()` or `fit()` is.
 
 A script may train several times. Each training has an id, under which the *ledger*, the job's log of saves, records its
 call, its settings and its checkpoints. A call that continues an earlier attempt's training takes over that id.
-
-When the user repeats a command, zrun guesses whether it continues an old run. But only the running script shows what it
-trains. If the guess proves wrong, the job ends before its first step:
-
-- `_refuse`: zrun has continued an old run, but the training has other settings or another output folder.
-- `give_way_to_unfinished_run`: zrun has started a new run, but an old run has left this very training unfinished.
 """
 
-import functools
-import time
 import uuid
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from zrun.core import env
 from zrun.core.compat import StrEnum
-from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING, ResumeRiskError
-from zrun.core.host.private_files import write_text
-from zrun.core.run_dir import RunFolder
-from zrun.formats import other_runs
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.resume import call_matching, settings, unfinished_runs
+from zrun.restart.resume import call_matching
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.catalog import Catalog
+from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
-_KILLED_WITHIN_S: Final = 60.0
 _begun_ids: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 """The ids of the trainings that this attempt has begun."""
 
@@ -73,30 +59,24 @@ class TrainingIdentity:
         self._rank = rank
         self._tracker = tracker
         self._guard = guard
-        self._earlier_settings: Mapping[str, str] = {}
-        """The settings of the interrupted training that this one continues or replaces."""
-        self._auto_resume_mark: Path | None = None
-        """The path of the marker file that says that zrun has continued an old run without `--resume`, or None."""
+        self._run_check = RunCheck(rank)
+        """Ends the job if the training shows that zrun has chosen the wrong run for the user's command."""
 
     def begin(self, call: Call, catalog: Catalog) -> None:
         """On the leader: find the training that `call` continues, add its checkpoints to `catalog`, and record it."""
         assert self._tracker is not None
         begun_ids = _begun_ids.setdefault(self._tracker, set())
-        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        self._run_check.begin()
 
         earlier = call_matching.replay(self._tracker.entries, self._rank.rank)  # the earlier attempts' trainings
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier)
         self._call = call
+        # Without a certain match, there may still be several trainings that this call could be.
         same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
-
-        # Even without a match, the call has a predecessor if an interrupted training was made by the same line.
+        # The call may also replace a training that was made by the same line.
         predecessor = same_training or call_matching.replaced(call, earlier, begun_ids)
-        if predecessor is not None and not predecessor.finished:
-            self._earlier_settings = predecessor.settings
-            self._compare_folders(call, predecessor.call)
-        warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
-        self._compare_settings(call.settings, warning if same_training else "")
+        self._check_against(predecessor, is_same=same_training is not None)
 
         if same_training is not None:
             self.id = same_training.id
@@ -173,54 +153,24 @@ class TrainingIdentity:
 
     # Checking that it is the expected training
 
+    def _check_against(self, predecessor: TrainingRecord | None, *, is_same: bool) -> None:
+        """Compare this call with the training that it continues (`is_same`) or replaces, if that was interrupted."""
+        if predecessor is not None and not predecessor.finished:
+            self._run_check.compare_with(self._call, predecessor)
+        warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        self._run_check.compare_settings(self._call.settings, warning if is_same else "")
+
     def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
         """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
-        self._compare_settings(built if restored else {}, "new optimizer settings have no effect on a resumed training")
+        warning = "new optimizer settings have no effect on a resumed training"
+        self._run_check.compare_settings(built if restored else {}, warning)
         self.record("settings", settings=built)
-
-    def _compare_folders(self, call: Call, before: Call) -> None:
-        if self._auto_resume_mark and not call_matching.is_same_folder(call, before, time.time()):
-            self._refuse(self._auto_resume_mark, f"the output folder was {before.directory}, not {call.directory}")
-
-    def _compare_settings(self, now: Mapping[str, str], warning: str) -> None:
-        """Warn if the settings differ from those of the interrupted training.
-
-        If zrun has continued this run without `--resume`, a difference shows that guess to be wrong, and ends the job.
-        """
-        if not (edits := settings.differences(self._earlier_settings, now)):
-            return
-        if self._auto_resume_mark:
-            self._refuse(self._auto_resume_mark, edits)
-        if warning:
-            self._rank.warn(f"{warning}: {edits}")
-
-    def _refuse(self, mark: Path, edits: str) -> NoReturn:
-        """Fail the run, so that the same command starts a new one."""
-        # The launching command reads the marker file of a failed run. Text in it says why the run was refused.
-        write_text(mark, edits)
-        problem = f"this is another training than the one that was interrupted: {edits}"
-        hint = "The same command now starts a new run. To continue the old one, add --resume."
-        self._end_job(ANOTHER_TRAINING, problem, hint)
 
     def give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
         """Fail this new run if another run of its job file has left this training unfinished, so that one resumes."""
         if self._tracker is None or self._guard.disabled or self._rank.rank != 0:
             return
-        folder = RunFolder(Path(env.get(env.RUN_DIR)))
-        if job := unfinished_runs.find_run_of(self._call, optimizer_settings, folder):
-            other_runs.write_match(folder, job)
-            what = f"this is the training that {job} has not finished, with the same output folder"
-            hint = f"Launch again with --resume={job} to continue it, or with --fresh to start over."
-            self._end_job(UNFINISHED_TRAINING, what, hint)
-
-    def _end_job(self, risk: str, what: str, hint: str) -> NoReturn:
-        """Report a risk for which the coordinator ends the job, and wait to be killed.
-
-        An exception would run the script's handlers, which might save the untrained model.
-        """
-        self._rank.report_risk(risk, what, hint)
-        time.sleep(_KILLED_WITHIN_S)
-        raise ResumeRiskError(what, hint)  # no coordinator has answered
+        self._run_check.give_way_to_unfinished_run(self._call, optimizer_settings)
 
 
 def _wants_newest_state(call: Call, training: TrainingRecord) -> bool:
@@ -249,15 +199,3 @@ def _newest_path(trainings: list[TrainingRecord]) -> str | None:
 
 def _completed_saves(training: TrainingRecord) -> list[Entry]:
     return [entry for entry in training.checkpoints if entry["event"] == "saved"]
-
-
-@functools.cache
-def _consume_mark(mark: Path) -> Path | None:
-    """Delete the marker file, so that later attempts do not see it, and return its path if it existed.
-
-    The cache gives the same answer to all trainings of this attempt.
-    """
-    with suppress(OSError):
-        mark.unlink()
-        return mark
-    return None

@@ -96,20 +96,11 @@ class TrainState:
         self._engines = EngineState({})
         models = self._reindex()
 
-        named_optimizers = _by_name("optimizer", optimizers)
-        stateful = _by_name("scheduler", schedulers) | _by_name("scaler", scalers)
-        stateful |= {name: value for name, value in extra.items() if name not in plain_modules}
-        # This adds the engines' own optimizers and schedulers to the two dicts.
-        self._engines.add_components(named_optimizers, stateful)
-        self._engines.check_supported(named_optimizers | stateful)
-        # An optimizer that does not look like torch's is saved through its state_dict(), as a stateful component.
-        self.optimizers: dict[str, Optimizer] = {
-            name: value
-            for name, value in named_optimizers.items()
-            if hasattr(value, "param_groups") and hasattr(value, "state")
-        }
-        unusual_optimizers = {name: value for name, value in named_optimizers.items() if name not in self.optimizers}
-        self.stateful = unusual_optimizers | stateful
+        other_extras = {name: value for name, value in extra.items() if name not in plain_modules}
+        self.optimizers, self.stateful = self._classify(
+            _by_name("optimizer", optimizers),
+            _by_name("scheduler", schedulers) | _by_name("scaler", scalers) | other_extras,
+        )
         _require_state_dicts(self.stateful)
 
         self._streams = streams
@@ -124,8 +115,26 @@ class TrainState:
         They wait until the load has succeeded everywhere, because a fallback to an older checkpoint might not undo
         them.
         """
+        self._remember_setup(models)
 
-        # How the script has set things up, so that a save can tell what training has changed.
+    def _classify(
+        self, optimizers: dict[str, Any], stateful: dict[str, Any]
+    ) -> tuple[dict[str, Optimizer], dict[str, Any]]:
+        """Return the optimizers and the stateful components, including those that the engines own."""
+        self._engines.add_components(optimizers, stateful)
+        self._engines.check_supported(optimizers | stateful)
+
+        # An optimizer that does not look like torch's is saved through its state_dict(), as a stateful component.
+        torch_optimizers = {
+            name: value
+            for name, value in optimizers.items()
+            if hasattr(value, "param_groups") and hasattr(value, "state")
+        }
+        unusual_optimizers = {name: value for name, value in optimizers.items() if name not in torch_optimizers}
+        return torch_optimizers, unusual_optimizers | stateful
+
+    def _remember_setup(self, models: dict[str, ModuleIndex]) -> None:
+        """Note how the script has set things up, so that a save can tell what training has changed."""
         self._initial = InitialLayout(models)
         self._initial_groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
         self._module_extras = {component: ModuleExtras(model) for component, model in self._all_modules().items()}
@@ -227,6 +236,23 @@ class TrainState:
         # `placement` records on which devices the tensors are, so that a load can put them back there.
         return shards, values | placement.record(shards, self._model_device())
 
+    def _flatten_others(self) -> tuple[list[Shard], dict[str, Any]]:
+        """Return the stateful components, the modules' get_extra_state(), DDP's state and the generators."""
+        shards: list[Shard] = []
+        values: dict[str, Any] = {}
+        for name, stateful in self.stateful.items():
+            flatten_into(name, _state_of(stateful), shards, values)
+            values[f"kind/{name}"] = _kind(stateful)
+        for component, model in self._indexes.items():
+            for name, module in model.extra.items():
+                key = f"{component}/{name}._extra_state"
+                flatten_into(key, module.get_extra_state(), shards, values)
+        for ddp in self._ddp:
+            ddp.save(shards, values)
+        if self._streams is not None:
+            self._streams.save(shards, values)
+        return shards, values
+
     def _model_device(self) -> torch.device:
         """The device of the first model's weights. An engine may keep them apart from the parameters."""
         for model in self._indexes.values():
@@ -242,23 +268,6 @@ class TrainState:
             trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
             shards += model_shards(component, model, without=trained)
         return shards
-
-    def _flatten_others(self) -> tuple[list[Shard], dict[str, Any]]:
-        """Return the part of `flatten` other than model tensors and optimizers. It is usually small."""
-        shards: list[Shard] = []
-        values: dict[str, Any] = {}
-        for name, stateful in self.stateful.items():
-            flatten_into(name, _state_of(stateful), shards, values)
-            values[f"kind/{name}"] = _kind(stateful)
-        for component, model in self._indexes.items():
-            for name, module in model.extra.items():
-                key = f"{component}/{name}._extra_state"
-                flatten_into(key, module.get_extra_state(), shards, values)
-        for ddp in self._ddp:
-            ddp.save(shards, values)
-        if self._streams is not None:
-            self._streams.save(shards, values)
-        return shards, values
 
     # Describing the state
 

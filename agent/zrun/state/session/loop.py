@@ -85,6 +85,7 @@ class Loop:
         self._reports = Reports(self._publish_metrics)
         self._metrics = recorder_of(context)
         self._data = context.part(StepData)
+        """Records which samples each step has got."""
 
     # Before the first step
 
@@ -117,7 +118,7 @@ class Loop:
         components = self.components
         settings = context.settings
         self.stage = Stage.LOOPING
-        strategy = strategy_of(components.model, components.optimizer)
+        strategy = strategy_of(components.model, components.optimizer)  # the name of the parallelism
         if context.first_steps is not None:
             context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
         replica = components.find_replica(context, self.rank, self._world_size)
@@ -147,6 +148,7 @@ class Loop:
             context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
+        """Restore the newest state, if any, and move the step, `run.state` and the data to it."""
         context = self.context
         settings = context.settings
         if settings.on_bad_loss != "off":
@@ -165,15 +167,21 @@ class Loop:
         self.run_state.restore(restored)
         self.feeder.seek(restored)
         self.saver.save_initial(restored)
+        self._prepare_steps(restored, settings.sync_steps)
+
+    def _prepare_steps(self, restored: Progress | None, sync_steps: int) -> None:
+        """Start what accompanies each step: the audit, snapshots, checkpoints and the watch on the device."""
+        context = self.context
         # `has_restored` is false only without a checkpoint directory. Nothing is saved then, so nothing is audited.
         if self.training.has_restored:
             self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
         self.saver.start_snapshots(restored)
         self.saver.after_snapshot = self._audit_step
+
         self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
         if context.heartbeat is not None:
-            context.device_steps = DeviceSteps(self.components.model, self.step, settings.sync_steps, context.warn)
+            context.device_steps = DeviceSteps(self.components.model, self.step, sync_steps, context.warn)
 
     # Steps
 
@@ -195,7 +203,8 @@ class Loop:
                     feeder.after_step(self.step)
                     self.training.end_step(last=total is not None and self.step >= total)
                 elif feeder.repeats:
-                    feeder.end_epoch(feeder.position[0], self.step)
+                    epoch, _ = feeder.position
+                    feeder.end_epoch(epoch, self.step)
                 else:  # the previous step has turned out to be the last
                     self.saver.save_last()
                     return
@@ -232,8 +241,9 @@ class Loop:
         return batch
 
     def _read(self, upcoming: BatchId) -> Any:
+        """Read the step's batch, whose id the feeder has predicted as `upcoming`. Return it, or END_OF_DATA."""
         context = self.context
-        self._data.release()
+        self._data.release()  # the previous batch is no longer in use
         first_position = self.feeder.position if self.share is None else None
         context.raise_flag(Flag.IN_LOADER)
         if context.faults is not None:
@@ -356,16 +366,21 @@ class Loop:
                 saver.save_again()
             saver.finish()
             self._reports.flush(wait=True)
-            if context.trace is not None:
-                shards, values = self.train_state.flatten()
-                if not isinstance(self.train_state.loader, Loader):
-                    # A DataLoader's position names the job and has timings. The drill compares each step's samples.
-                    shards = [shard for shard in shards if not shard.name.startswith(SAMPLER)]
-                    values.pop(SAMPLER, None)
-                context.trace.record_final_state(self.step, shards, values)
+            self._trace_final_state()
 
         context.enter_phase(Phase.EXIT)
         self._audit.close(failed=error is not None)
+
+    def _trace_final_state(self) -> None:
+        """Under `zrun drill`, record the final state for the comparison with the undisturbed run."""
+        if (trace := self.context.trace) is None:
+            return
+        shards, values = self.train_state.flatten()
+        if not isinstance(self.train_state.loader, Loader):
+            # A DataLoader's position names the job and has timings. The drill compares each step's samples.
+            shards = [shard for shard in shards if not shard.name.startswith(SAMPLER)]
+            values.pop(SAMPLER, None)
+        trace.record_final_state(self.step, shards, values)
 
     def exit_unsure(self) -> None:
         """Take the place of `exit` if a script without a `with` block leaves `run.epochs()` early.

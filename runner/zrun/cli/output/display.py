@@ -45,6 +45,10 @@ class Display:
         else:
             self.streams.say(text, style)
 
+    def message(self, text: str, style: str | None = None) -> None:
+        """Show a line with zrun's prefix."""
+        self.say(f"zrun: {text}", style)
+
     def notice(self, text: str) -> None:
         """Show a message unless it was shown before."""
         if (key := notice_key(text)) not in self.shown_notices:

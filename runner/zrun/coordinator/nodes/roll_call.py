@@ -9,8 +9,8 @@ from contextlib import suppress
 from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.events import RollCalled
+from zrun.decisions.hang.mismatches import describe_mismatch
 from zrun.decisions.hang.paths import find_paths
-from zrun.decisions.hang.wait_graph import describe_mismatch
 from zrun.decisions.root_cause.classify import Weight, weigh
 from zrun.decisions.root_cause.disagreement import is_refused_by_ddp
 from zrun.wire.report import JobReport

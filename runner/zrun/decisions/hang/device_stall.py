@@ -21,8 +21,10 @@ from zrun.core.ipc.heartbeat import RING_SLOTS
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.hang.collective_rate import IDLE_CPU
+from zrun.decisions.hang.mismatches import find_mismatch
 from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank
-from zrun.decisions.hang.wait_graph import Standings, find_mismatch, find_wait_cause
+from zrun.decisions.hang.wait_cause import Standings
+from zrun.decisions.hang.wait_graph import find_wait_cause
 
 
 def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standings:

@@ -17,7 +17,8 @@ from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.events import RankPath
 from zrun.decisions.hang.collective_names import collective_key
 from zrun.decisions.hang.device_stall import compare_devices, resolve_waits
-from zrun.decisions.hang.wait_graph import Standings, find_mismatched_positions
+from zrun.decisions.hang.mismatches import find_mismatched_positions
+from zrun.decisions.hang.wait_cause import Standings
 from zrun.wire.report import JobReport
 
 

@@ -1,69 +1,27 @@
-"""Analyzes the wait-for graph of stalled ranks across process groups.
+"""Finds the cause of a hang by following which rank waits for which, across process groups.
 
-A rank waits in its oldest unfinished collective, for the members of the group that have not reached it. DDP has several
-in flight, one per bucket. Following these edges leads to a rank outside any collective, a rank stuck in an earlier
-collective, a cycle (a deadlock across groups), or a collective that all members have entered. Collectives are compared
-only within a group. Sends and receives are ignored, because they involve two ranks and say nothing about the others.
-
-A collective is *overtaken* if the rank has since finished a later one in another group, as can happen with
-`async_op=True`. A script may leave it pending for as long as it likes, so the rank does not count as waiting in it.
+A rank waits in its oldest unfinished collective, for the members of the group that have not reached it.
 
 For example, rank 0 is in all_reduce #8 of group A, in which rank 1 has only reached #7. Rank 1 is in all_gather #5 of
 group B, in which rank 2 has only reached #4. Rank 2 is in no collective, so it is the culprit, and has `not-arrived`.
 
-A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. `blocking` means that the caller
-is known to be blocked there. If that collective is #8, the other fields are:
-
-    Unfinished        inside    oldest    first_unfinished
-    none              False     None      #8
-    #8                True      None      #8
-    #6, #7 and #8     True      #6        #6
-    #8, overtaken     False     #8        #8
+The input, `standings`, has a GroupPosition for each rank and group: the rank's newest collective there, its `sequence`
+number, and whether the rank is still `inside` it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.mismatches import prove_mismatch
+from zrun.decisions.hang.wait_cause import Standings, WaitCause, first_rank_of_each, format_parties, split_into_parties
 
 _MAX_LISTED_RANKS: Final = 8
 """The maximum number of ranks in a cycle to describe individually."""
-_MAX_SIDES: Final = 4
-Standings = Mapping[int, Sequence[GroupPosition]]
-"""Each rank's position in every process group that it has used."""
 _CollectiveId = tuple[int, int]
 """Identifies one collective: its process group, and its sequence number within that group."""
-_SAME_SIZE: Final = frozenset(
-    {
-        "all_reduce",
-        "broadcast",
-        "reduce",
-        "all_gather",
-        "all_gather_into_tensor",
-        "reduce_scatter_tensor",
-        "allreduce_coalesced",
-    }
-)
-"""Collectives whose recorded size must be equal on all ranks. That of an all-gather is the size of all its outputs."""
-
-
-@dataclass(frozen=True, slots=True)
-class WaitCause:
-    """The cause of a wait.
-
-    `kind` is not-arrived, behind, deadlock, mismatched, stalled-in-collective or inconclusive.
-    """
-
-    kind: str
-    culprits: tuple[int, ...]
-    because: tuple[str, ...]
-    """The evidence, as lines for the user."""
-    certain: bool = False
-    """In a deadlock or mismatch, every culprit is blocked until the others arrive."""
-    sides: tuple[int, ...] = ()
-    """In a deadlock or mismatch, one rank of each party."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +72,10 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     # The chains of waits end at the ranks that wait for nobody.
     chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not graph.awaited_by(rank)})
     outside = tuple(rank for rank in chain_ends if rank not in inside)
-    mismatch = _prove_mismatch(standings)
-    # A proved mismatch ends the attempt at once. So it is held back while an awaited rank that has no part in it is
-    # outside all collectives, because that rank may be saving.
+
+    # Ranks that have called different collectives prove a hang, which ends the attempt at once. So that is held back
+    # while an awaited rank that has no part in it is outside all collectives, because that rank may be saving.
+    mismatch = prove_mismatch(standings)
     if mismatch is not None and set(outside) <= set(mismatch.culprits):
         return mismatch
 
@@ -127,11 +86,7 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     if outside:
         return WaitCause("not-arrived", outside, _describe_waits(outside, graph))
     if cycle := _find_cycles(graph, awaited_ranks):
-        certain = all(inside[rank].blocking for rank in cycle)
-        sides = _first_rank_of_each(
-            _group_by({rank: inside[rank] for rank in cycle}, lambda position: str(position.group))
-        )
-        return WaitCause("deadlock", cycle, _describe_cycle(cycle, graph), certain, sides)
+        return _explain_deadlock(cycle, graph)
     # The chains end at ranks that are stuck in another collective, which all of its members have entered.
     return WaitCause("behind", tuple(chain_ends), _describe_waits(tuple(chain_ends), graph))
 
@@ -186,9 +141,11 @@ def _find_contradiction(inside: Mapping[int, GroupPosition], standings: Standing
 
 
 def _find_overtaken(standings: Standings) -> WaitCause | None:
-    """Report the overtaken collectives, if there are any. Call this only if no rank is inside a collective.
+    """Report the collectives that ranks have left pending, if any. Call this only if no rank is inside a collective.
 
-    A rank may be blocked in wait() for one of them, but its heartbeat does not show that. So the cause is inconclusive.
+    With `async_op=True`, a rank may start a collective, and then finish a later one in another group. The first one
+    remains as `position.oldest`. The script may leave it pending for as long as it likes, or may be blocked in wait()
+    for it. The heartbeat does not show which, so the cause is inconclusive.
     """
     pending = {
         rank: position.oldest
@@ -198,80 +155,17 @@ def _find_overtaken(standings: Standings) -> WaitCause | None:
     }
     if not pending:
         return None
-    ranks_by_collective = _group_by(pending, lambda position: f"left {position.op} #{position.sequence} pending")
-    return WaitCause("inconclusive", tuple(sorted(standings)), (_format_groups(ranks_by_collective),))
+    ranks_by_collective = split_into_parties(
+        pending, lambda position: f"left {position.op} #{position.sequence} pending"
+    )
+    return WaitCause("inconclusive", tuple(sorted(standings)), (format_parties(ranks_by_collective),))
 
 
 def _waits_in(positions: Sequence[GroupPosition]) -> GroupPosition | None:
     """Return the oldest unfinished collective of the group that the rank has entered last."""
+    # Sends and receives are ignored, because they involve two ranks and say nothing about the others.
     active = [position for position in positions if position.inside and position.op not in POINT_TO_POINT]
     return active[-1].first_unfinished if active else None
-
-
-def _by_group(standings: Standings) -> list[dict[int, GroupPosition]]:
-    """Return one mapping from rank to position for each process group."""
-    groups: dict[int, dict[int, GroupPosition]] = {}
-    for rank, positions in sorted(standings.items()):
-        for position in positions:
-            groups.setdefault(position.group, {})[rank] = position
-    return [members for _, members in sorted(groups.items())]
-
-
-def _prove_mismatch(standings: Standings) -> WaitCause | None:
-    """Find unfinished collectives that differ, at a sequence number that all members of the group have reached.
-
-    For example, collective #8 is an all_reduce on rank 0, and a broadcast on rank 1.
-    """
-    for members in _by_group(standings):
-        reached_by_all = min(position.sequence for position in members.values())
-        # `position.oldest` without `position.inside` means an overtaken collective, which is unfinished too.
-        oldest = {
-            rank: position.first_unfinished for rank, position in members.items() if position.inside or position.oldest
-        }
-        newest = {rank: position for rank, position in members.items() if position.inside}
-        # A rank may have several collectives in flight, of which only the oldest and the newest are known.
-        for pending in (oldest, newest):
-            mismatch = find_mismatch(
-                {rank: position for rank, position in pending.items() if position.sequence <= reached_by_all}
-            )
-            if mismatch is None:
-                continue
-
-            # The difference proves a hang only if a rank waits for the result. That is so if one is known to be
-            # blocked, or if none has gone on to finish a collective in another group.
-            parties = [members[rank] for rank in mismatch.culprits]
-            if any(position.blocking for position in parties) or all(position.inside for position in parties):
-                return mismatch
-    return None
-
-
-def describe_mismatch(standings: Standings) -> tuple[str, ...]:
-    """Describe a mismatch among the ranks' latest collectives, which they may have left after a failure."""
-    cause = find_mismatch(find_mismatched_positions(standings))
-    return cause.because if cause is not None else ()
-
-
-def find_mismatched_positions(standings: Standings) -> dict[int, GroupPosition]:
-    """Return each rank's collective in the first mismatch of any group, finished or not. Empty if there is none."""
-    for members in _by_group(standings):
-        oldest = {rank: position.first_unfinished for rank, position in members.items()}
-        for positions in (oldest, members, _align_with_slowest(members)):
-            if cause := find_mismatch(positions):
-                return {rank: positions[rank] for rank in cause.culprits}
-    return {}
-
-
-def _align_with_slowest(members: Mapping[int, GroupPosition]) -> dict[int, GroupPosition]:
-    """Return the positions, with each rank that is one collective ahead of the slowest moved back to that collective.
-
-    Gloo aborts a rank that receives too many bytes in collective #98, but one that receives too few goes on to #99.
-    """
-    slowest = min(position.sequence for position in members.values())
-    aligned = dict(members)
-    for rank, position in members.items():
-        if position.previous is not None and position.previous.sequence == slowest:
-            aligned[rank] = position.previous
-    return aligned
 
 
 def _find_cycles(graph: _WaitGraph, awaited_ranks: Mapping[_CollectiveId, frozenset[int]]) -> tuple[int, ...]:
@@ -288,47 +182,6 @@ def _find_cycles(graph: _WaitGraph, awaited_ranks: Mapping[_CollectiveId, frozen
     return tuple(sorted(cycle_ranks))
 
 
-def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
-    """Detect different operations or sizes at the same sequence number of one group."""
-    positions: dict[int, dict[int, GroupPosition]] = {}
-    for rank, position in members.items():
-        if position.op not in POINT_TO_POINT:
-            positions.setdefault(position.sequence, {})[rank] = position
-
-    for sequence, at_sequence in sorted(positions.items()):
-        # Each is a split into parties, such as {"all_reduce": [0, 1], "broadcast": [2]}.
-        kinds = _group_by(at_sequence, lambda position: position.op)
-        sizes = _group_by(at_sequence, lambda position: f"{position.bytes} bytes")
-        if len(kinds) > 1:
-            parties = kinds
-            difference = "different collectives"
-        elif len(sizes) > 1 and (op := next(iter(kinds))) in _SAME_SIZE:
-            parties = sizes
-            difference = f"different sizes in {op} #{sequence}"
-        else:
-            continue
-        because = (f"{difference}: {_format_groups(parties)}",)
-        return WaitCause(
-            "mismatched", tuple(sorted(at_sequence)), because, certain=True, sides=_first_rank_of_each(parties)
-        )
-    return None
-
-
-def _first_rank_of_each(parties: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
-    return tuple(ranks[0] for ranks in parties.values())[:_MAX_SIDES]
-
-
-def _group_by(positions: Mapping[int, GroupPosition], key: Callable[[GroupPosition], str]) -> dict[str, list[int]]:
-    ranks_by_label: dict[str, list[int]] = {}
-    for rank, position in sorted(positions.items()):
-        ranks_by_label.setdefault(key(position), []).append(rank)
-    return ranks_by_label
-
-
-def _format_groups(ranks_by_label: Mapping[str, Sequence[int]]) -> str:
-    return "; ".join(f"{format_ranks(ranks)} {label}" for label, ranks in ranks_by_label.items())
-
-
 def _describe_waits(culprits: Sequence[int], graph: _WaitGraph) -> tuple[str, ...]:
     """Return one line for each collective in which ranks wait for a culprit."""
     named = set(culprits)
@@ -340,11 +193,17 @@ def _describe_waits(culprits: Sequence[int], graph: _WaitGraph) -> tuple[str, ..
     return tuple(f"{format_ranks(ranks)} blocked in {where}" for where, ranks in blocked.items())
 
 
-def _describe_cycle(cycle: Sequence[int], waits: _WaitGraph) -> tuple[str, ...]:
-    groups = sorted({waits.inside[rank].group for rank in cycle})
-    return tuple(
-        f"rank {rank} is in {waits.inside[rank].op} #{waits.inside[rank].sequence} of group "
-        f"{groups.index(waits.inside[rank].group) + 1} and waits for "
-        f"{format_ranks(other for other in waits.awaited_by(rank) if other in cycle)}"
-        for rank in cycle[:_MAX_LISTED_RANKS]
-    )
+def _explain_deadlock(cycle: tuple[int, ...], graph: _WaitGraph) -> WaitCause:
+    """Describe a cycle. It is a certain deadlock only if each of its ranks is known to be blocked in its call."""
+    positions = {rank: graph.inside[rank] for rank in cycle}
+    certain = all(position.blocking for position in positions.values())
+    sides = first_rank_of_each(split_into_parties(positions, lambda position: str(position.group)))
+
+    groups = sorted({position.group for position in positions.values()})
+    because = []
+    for rank in cycle[:_MAX_LISTED_RANKS]:
+        position = positions[rank]
+        collective = f"{position.op} #{position.sequence} of group {groups.index(position.group) + 1}"
+        awaited = format_ranks(other for other in graph.awaited_by(rank) if other in cycle)
+        because.append(f"rank {rank} is in {collective} and waits for {awaited}")
+    return WaitCause("deadlock", cycle, tuple(because), certain, sides)

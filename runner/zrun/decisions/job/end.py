@@ -30,8 +30,8 @@ from zrun.decisions.job.recovery.bad_data import (
 )
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
-from zrun.decisions.job.recovery.resume_point import describe_final_save
 from zrun.decisions.job.recovery.retry_save import step_to_save
+from zrun.decisions.job.recovery.saved_work import describe_final_save
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Outcome

@@ -40,7 +40,7 @@ from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
 from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
-from zrun.decisions.job.recovery.resume_point import describe_final_save, describe_saves
+from zrun.decisions.job.recovery.saved_work import describe_final_save, describe_saves
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from zrun.core.states import FaultClass
-from zrun.decisions.job.recovery.resume_point import has_lost_work
+from zrun.decisions.job.recovery.saved_work import has_lost_work
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.views.incidents import WallClock, incident_summary
 from zrun.decisions.views.rank_exits import rank_exits_view

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, cast
 
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.decisions.hang.wait_graph import Standings
+from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.views.cache import attempt_summary

@@ -15,7 +15,8 @@ from typing import Final
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_duration
-from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point, name_step
+from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
+from zrun.decisions.job.recovery.saved_work import name_step
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.schema import FallbackStatus, ResumePointStatus
 

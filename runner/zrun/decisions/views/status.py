@@ -28,7 +28,7 @@ from zrun.core.strings.formatting import format_timestamp
 from zrun.decisions.hang.collective_names import name_collective
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeouts import Limit, format_seconds
-from zrun.decisions.hang.wait_graph import Standings
+from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.appends import appended_twice
 from zrun.decisions.job.recovery.restart_policy import remaining_budgets
 from zrun.decisions.job.recovery.resume_point import find_resume_point

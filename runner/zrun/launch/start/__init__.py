@@ -3,6 +3,7 @@
 - embedded.py prepares a run that gets a supervisor and a coordinator of its own.
 - cluster.py submits a run to a standing coordinator.
 - slurm.py submits a batch script, whose allocations then prepare the run.
+- adoption.py continues a run whose directory is gone, from its checkpoints.
 - plan_check.py warns of a model that will not fit.
 - unused_fields.py finds the fields that cannot take effect.
 """

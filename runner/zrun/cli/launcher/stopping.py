@@ -1,0 +1,164 @@
+"""Asks the coordinator to stop or preempt a job, because the command that follows the job has got a signal.
+
+A stop and a preemption both end the job, with a save if possible. But a preempted job is expected to resume.
+"""
+
+import math
+import signal
+from typing import Final
+
+from zrun.cli.launcher.polling import CoordinatorPoller
+from zrun.cli.output.display import Display
+from zrun.client import slurm_record
+from zrun.client.lookup import Target, running_launch
+from zrun.client.stored import read_launches, read_spec
+from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
+from zrun.core.states import JobState
+from zrun.decisions.final_save import SaveTimes
+from zrun.decisions.views.decoding import StatusView, last_incident
+from zrun.launch import stop_requests
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.task_signals import TaskSignals
+
+STOP_FILE_S: Final = 5.0
+"""Under Slurm, how often to look for a stop request in the run directory."""
+
+
+class JobStopper:
+    """Turns each signal into a request, and tells the user what will happen.
+
+    The coordinator may be down at that moment. So the request stays pending, and the viewer calls `send_pending` at
+    each poll. In the messages below, `{}` stands for what will happen, such as "stopping after a save".
+    """
+
+    def __init__(self, target: Target, display: Display, poller: CoordinatorPoller) -> None:
+        self.pending_request: stop_requests.Request | None = None
+        """A command for the coordinator with its options, such as `("stop", {"now": True})`."""
+        self.interrupts: int = 0
+        """How often Ctrl-C has been pressed."""
+
+        self._target = target
+        self._display = display
+        self._poller = poller
+        self._requested_by = "zrun"
+        self._last_request: stop_requests.Request | None = None
+        self._save_times: SaveTimes | None = None
+        self._has_script_saved = False
+        self._stop_file_due = 0.0
+
+    def update(self, status: StatusView) -> None:
+        """Remember how the job saves, so that the message for a signal can say whether a save will follow."""
+        self._save_times = stop_requests.read_save_times(status)
+        self._has_script_saved = status["script_checkpoint"] is not None
+
+    def on_interrupt(self, *, at_prompt: bool) -> int | None:
+        """Handle Ctrl-C: the first stops the job gracefully, the second at once, and the third ends the viewer.
+
+        Returns an exit code for the third.
+        """
+        self._requested_by = "Ctrl-C"
+        if at_prompt and not self.interrupts:
+            self.interrupts = 2  # a rank at the debugger's prompt cannot save, so skip the graceful stop
+        else:
+            self.interrupts += 1
+
+        if self.interrupts > 2:
+            self._display.message("exiting; an immediate stop was requested")
+            return Exit.INTERRUPTED
+        if self.interrupts == 1:
+            self._request(stop_requests.passing_on(signal.SIGINT), "{}; press Ctrl-C again to stop immediately")
+        else:
+            self.pending_request = ("stop", {"now": True})
+            self._display.message("stopping immediately")
+        return None
+
+    def on_signal(self, number: int, *, is_passed: bool, term_stops: bool) -> None:
+        """Preempt the job for any signal other than SIGINT.
+
+        With `is_passed`, a script that zrun does not save for gets this signal instead of SIGTERM. With `term_stops`,
+        a SIGTERM stops the job if Slurm says that it was cancelled.
+        """
+        # If Ctrl-C has asked for a stop already, that must not become a preemption.
+        if not self.interrupts:
+            self._requested_by = signal.Signals(number).name
+        if number == signal.SIGTERM and term_stops and slurm_job.request_for_term() == "stop":
+            self._request(("stop", {}), "TERM: {}")
+        elif not self.interrupts:
+            request = stop_requests.passing_on(number) if is_passed else ("preempt", {})
+            self._request(request, f"{signal.Signals(number).name}: {{}}")
+
+    def pass_on_warning(self, number: int, task: TaskSignals) -> bool:
+        """End the job by giving Slurm's warning signal to the script. Return False if it has no handler for that."""
+        if warning_request := task.request_for(number):
+            self._requested_by = signal.Signals(number).name
+            self._request(warning_request, f"{self._requested_by}: {{}}")
+            return True
+        if notice := task.describe_unhandled(number):
+            self._display.message(notice)
+        return False
+
+    def _request(self, request: stop_requests.Request, message: str) -> None:
+        """Send the request for a signal, and print `message` with what will happen in the place of its `{}`.
+
+        A signal is announced once, although it may come twice, or reach a launch below this job too.
+
+        A `request` such as `("preempt", {})` is sent at once, because asking Slurm or reading the run directory may be
+        slow. If Slurm then says when it will kill the job, the request is sent again with that time.
+        """
+        is_repeated = request == self._last_request
+        self.pending_request = self._last_request = request
+        self.send_pending()
+
+        action, body = request
+        if not self.interrupts and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
+            request = self.pending_request = (action, body | {"killed_in_s": killed_in_s})
+            self.send_pending()
+
+        if not is_repeated and (self._target.folder is None or not running_launch(self._target.folder)):
+            grace_s = self._grace_s(action)
+            # `zrun stop` also ends the command above this launch, whose SIGTERM is then no preemption.
+            if self._target.folder is not None and slurm_record.is_stop_requested(self._target.folder):
+                request = ("stop", request[1])
+            plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
+            self._display.message(message.format(plan))
+
+    def _grace_s(self, action: str) -> float:
+        """The time that the job itself allows for a request. It is unknown without a run directory."""
+        spec = read_spec(self._target.folder)
+        grace_s = spec["preempt"]["grace_s"] if action == "preempt" else spec["stop_grace_s"]
+        return grace_s or math.inf
+
+    def send_pending(self) -> None:
+        """Send the pending request. It is retried at each poll until the coordinator accepts it."""
+        if not self.pending_request:
+            return
+        action, body = self.pending_request
+        try:
+            self._poller.client().send_command(self._target.job, action, body, by=self._requested_by)
+        except UsageError:
+            pass  # the job has already finished, which the status will show
+        except (NotAllowedError, NotFoundError):
+            raise
+        except ZrunError:
+            return  # the poller reports the outage; the request stays pending
+        self.pending_request = None
+
+    def look_for_stop_file(self, status: StatusView, now: float) -> None:
+        """Under Slurm, pass on a `zrun stop` that came before the coordinator listened, or could not reach it."""
+        folder = self._target.folder
+        if folder is None or now < self._stop_file_due or slurm_job.from_env() is None:
+            return
+        self._stop_file_due = now + STOP_FILE_S
+        if status["state"] != JobState.STOPPING and slurm_record.is_stop_requested(folder):
+            self._requested_by = "`zrun stop`"
+            self.pending_request = self.pending_request or ("stop", {})
+
+    def is_stop_known(self, status: StatusView) -> bool:
+        """Whether this viewer has asked for the stop, or a launch below the job's command has announced it."""
+        # A reason with a second clause says more than that a stop was requested.
+        has_news = "; " in status["reason"] or last_incident(status)["open"]
+        if self._last_request is not None and not has_news:
+            return True
+        # A job that takes no steps and has launches only runs a command. Those launches announce the stop themselves.
+        folder = self._target.folder
+        return folder is not None and not status["step"] and bool(read_launches(folder))

@@ -1,0 +1,219 @@
+"""Prints the changes of a job's state, such as `12:00:05 RECOVERING: rank 1: killed by SIGKILL`.
+
+A *stage* is a state with its reason. A recovery passes through several stages, which all repeat its cause. The cause is
+printed once, and the stages after it are held back, so that a quick recovery takes few lines.
+"""
+
+import re
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from zrun.cli.output import console
+from zrun.cli.output.display import Display
+from zrun.core.states import FINAL, FaultClass, JobState
+from zrun.decisions.views.account import is_notable, without_cause
+from zrun.decisions.views.decoding import StatusView, last_incident
+from zrun.decisions.views.schema import IncidentSummary
+
+QUIET_S: Final = 2.0
+"""PENDING is not shown for this long after the start, while the local agent joins."""
+SLOW_STAGE_S: Final = 5.0
+"""A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
+
+_AWAITING_EXITS_TEXT: Final = "waiting for the workers"
+_RESUME: Final = re.compile(r"attempt (\d+) (?:resumed|began) at ")
+_ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
+
+
+class _Stage(NamedTuple):
+    began: float
+    state: str
+    reason: str
+
+
+class StateLines:
+    """Gets each polled status in `show`, and remembers what it has printed.
+
+    `is_stop_known` tells whether the user has already been told of the stop that a status shows.
+    """
+
+    def __init__(self, display: Display, is_stop_known: Callable[[StatusView], bool]) -> None:
+        self._display = display
+        self._is_stop_known = is_stop_known
+        self._quiet_until = 0.0
+
+        self._last_handled_stage: tuple[str, str] = ("", "")
+        """The state and the reason that were last dealt with, whether printed or held back."""
+        self._held_stage: _Stage | None = None
+        """The stage that is not shown yet."""
+        self._cause_incomplete_since: float | None = None
+        """Since when a RECOVERING line has been delayed, because the restart or the fault's source line is unknown."""
+        self._last_attempt: int | None = None
+        self._last_resume: int = 0
+        """The newest attempt whose resume has been shown, or came before this viewer."""
+        self._shown_causes: set[tuple[Any, ...]] = set()
+
+    def note_start(self, now: float) -> None:
+        """Note that this command has just started the job."""
+        self._quiet_until = now + QUIET_S
+
+    def skip_past(self, past: StatusView, *, has_new_coordinator: bool) -> None:
+        """Note as shown what happened before this command."""
+        for incident in past["incidents"]:
+            if not incident["open"]:
+                self._is_new_cause(incident)  # only to note it as shown
+        self._last_attempt = past["attempt"] if past["state"] else None
+        self._last_resume = past["attempt"]
+        if has_new_coordinator:  # it begins with the state in which the job was interrupted
+            self._last_handled_stage = (past["state"], past["reason"])
+
+    def show(self, status: StatusView, now: float) -> None:
+        """Print what is new about the job's state. A final state is left to the verdict."""
+        state = status["state"]
+        reason = status["reason"]
+        self._show_missed_recoveries(status)
+
+        is_joining = state == JobState.PENDING and now < self._quiet_until
+        # If the ranks write straight to the terminal, an ordinary first start is not announced. But a job that runs
+        # again after a suspected hang is.
+        is_first_start = self._display.streams is not None and state in _ORDINARY_STATES and status["attempt"] <= 1
+        _, last_reason = self._last_handled_stage
+        is_routine = is_first_start and not last_reason.startswith("suspected")
+
+        incident = last_incident(status)
+        if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
+            pass  # the script has exited on purpose, so there is no recovery to show, and the verdict follows
+        elif state == JobState.STOPPING and self._is_stop_known(status):
+            pass  # the stop has been announced already
+        elif state in _ORDINARY_STATES and reason.startswith("suspected: "):
+            self._show_suspicion(status, incident, reason)
+        elif state not in FINAL and not is_joining and not is_routine:
+            self._show_state(status, incident, now)
+
+    def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
+        """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once.
+
+        Suppose that rank 1 crashes. The incident's headline is the CAUSE, and successive polls bring:
+
+            state        reason                                       what is printed
+            RECOVERING   CAUSE, but a restart is not certain yet      nothing, for up to SLOW_STAGE_S
+            RECOVERING   CAUSE; waiting for the workers on a to exit  RECOVERING: CAUSE; the rest is held
+            STARTING     any                                          nothing; this stage is held instead
+            RUNNING      attempt 2 resumed at step 40                 all of it; the held stage is dropped
+
+        A held stage is printed after all if it lasts for SLOW_STAGE_S.
+        """
+        state = status["state"]
+        reason = status["reason"]
+
+        # Wait a little for the whole cause, so that it can be printed in one line.
+        began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
+        is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
+        self._cause_incomplete_since = began if is_incomplete else None
+        if self._cause_incomplete_since is not None and now - began < SLOW_STAGE_S:
+            return
+
+        previous_state, previous_reason = self._last_handled_stage
+        self._last_handled_stage = (state, reason)
+        if state != previous_state or reason != previous_reason:
+            self._held_stage = None
+            if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
+                return  # the pause was never announced
+            self._print_or_hold(status, incident, previous_state, began=began, now=now)
+
+        if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
+            self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
+            self._held_stage = None
+
+    def _print_or_hold(
+        self, status: StatusView, incident: IncidentSummary, previous_state: str, *, began: float, now: float
+    ) -> None:
+        """Print a new stage, or hold it back if it is a routine part of a recovery."""
+        state = status["state"]
+        reason = status["reason"]
+        cause = incident["headline"]
+        rest_of_reason = without_cause(reason, cause)
+        awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
+
+        if cause and cause in reason and self._is_new_cause(incident):
+            # A new cause is always printed. If the rest is only the wait for the ranks to exit, that part is held.
+            self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
+            self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
+        elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest_of_reason:
+            # In an outage, the user learns what the job waits for, however short the delay.
+            self._print_state(state, rest_of_reason)
+        elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
+            # These are the routine stages between the cause and the resume.
+            self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
+        elif rest_of_reason or state != previous_state:
+            self._print_state(state, rest_of_reason)
+
+    def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
+        """A line that was held back for `age_s` has the time at which its stage began."""
+        began = time.strftime("%H:%M:%S", time.localtime(time.time() - age_s))
+        line = f"{began} {state}" + (f": {reason}" if reason else "")
+        self._display.message(line, console.STATE_STYLE.get(state))
+
+    def _is_new_cause(self, incident: IncidentSummary) -> bool:
+        """Return whether the incident's cause is yet to be shown, and note it as shown.
+
+        A cause has one key for each failed rank, and is new only if none of them is known. So a ValueError of rank 1 is
+        not printed again when the incident grows to ranks 1 and 3.
+        """
+        identity: tuple[Any, ...] = (incident["id"], incident["attempt"])
+        if incident["paths"]:  # the ranks have taken different paths through the script
+            identity += ("paths",)
+        elif incident["class"] != FaultClass.HANG:  # a hang gets its `where` late, which must not make it new
+            identity += (incident["exception"], incident["signal"], incident["where"])
+        keys = {(*identity, rank) for rank in incident["ranks"]} or {(*identity, incident["node"])}
+        is_new = self._shown_causes.isdisjoint(keys)
+        self._shown_causes |= keys
+        return is_new
+
+    def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
+        """Announce a possible hang once it has lasted, and again only if its suspects or their source line change."""
+        key = "suspected", incident["id"], incident["where"], incident["busy"], *incident["ranks"]
+        if key not in self._shown_causes and is_notable(incident, status["now_s"]):
+            self._shown_causes.add(key)
+            self._last_handled_stage = (status["state"], reason)
+            self._display.message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
+
+    def _show_missed_recoveries(self, status: StatusView) -> None:
+        """Print the cause of a restart, and its resume, if they came and went between two polls."""
+        previous_attempt = self._last_attempt
+        self._last_attempt = status["attempt"]
+        for incident in status["incidents"]:
+            missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
+            if missed and not incident["suspicion"] and self._is_new_cause(incident):
+                self._print_state(JobState.RECOVERING, incident["headline"])
+            # A resolution reads like "attempt 2 resumed at step 40". Group 1 is the attempt.
+            resume = _RESUME.match(incident["resolution"] or "")
+            if resume and int(resume[1]) > self._last_resume:
+                self._last_resume = int(resume[1])
+                if previous_attempt is not None and not status["reason"].startswith(resume[0]):
+                    self._print_state(JobState.RUNNING, resume.string)
+
+
+def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
+    """Whether a fault awaits its decision in an attempt that got no further than the earlier ones."""
+    reached = [attempt["completed_step"] or 0 for attempt in status["attempts"]]
+    got_further = bool(reached) and reached[-1] > max(reached[:-1], default=0)
+    undecided = incident["open"] and not incident["decision"]
+    return status["state"] == JobState.RECOVERING and undecided and not got_further
+
+
+def _awaits_source_line(status: StatusView, incident: IncidentSummary) -> bool:
+    """Whether a hang or a disagreement may still get its source lines, which can come as late as its ranks' end."""
+    undecided = incident["open"] and not incident["decision"]
+    if incident["paths"]:  # the ranks have taken different paths through the script
+        return status["state"] == JobState.RECOVERING and undecided
+    is_hang = status["state"] == JobState.RECOVERING and incident["class"] == FaultClass.HANG
+    return is_hang and undecided and not incident["where"]
+
+
+def _starts_again(status: StatusView) -> bool:
+    """Whether the job is starting a further attempt on the same nodes. A start on other nodes is always shown."""
+    nodes = [attempt["nodes"] for attempt in status["attempts"]]
+    starting = status["state"] in (JobState.SETUP, JobState.STARTING) or "no step seen" in status["reason"]
+    return starting and len(nodes) > 1 and nodes[-1] == nodes[-2]

@@ -1,0 +1,83 @@
+"""Continues a run whose directory is gone, as in a replacement pod, from its checkpoints in `checkpoint.dir`.
+
+Each command leaves a record of itself beside its checkpoints, and holds a lock there while it lives. A later command
+that recognizes the record (same_command.py) *adopts* the run: it waits for the lock, and makes a new run directory.
+The run keeps its id, and its attempts go on counting, so its checkpoints and their fencing stay valid.
+"""
+
+import fcntl
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zrun.core.errors import UsageError
+from zrun.core.host.shared_files import make_shared_folder
+from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
+from zrun.launch import command_record, runs
+from zrun.launch.choice import RunChoice
+from zrun.launch.command_record import CommandRecord
+from zrun.launch.supervisor.start import LOCK_STAYS_S
+
+_IN_USE_LOCK: Final = "command.lock"
+"""The lock in `checkpoint.dir` that a command holds, so that no other command adopts its run meanwhile."""
+_POLL_S: Final = 0.25
+
+
+def leave_record(directory: Path, record: CommandRecord) -> None:
+    """Write the record into zrun's control folder beside the checkpoints, and mark the directory as in use."""
+    with suppress(OSError):  # the ranks report a directory that they cannot write
+        make_shared_folder(directory / CONTROL)
+        record.write(directory / CONTROL)
+        fcntl.flock(_open_lock(directory), fcntl.LOCK_SH | fcntl.LOCK_NB)  # held until this process exits
+
+
+def read_record(directory: Path) -> CommandRecord | None:
+    return command_record.read(directory / CONTROL)
+
+
+def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable[[str], None]) -> RunChoice | None:
+    """Return the run `job` with a new run directory, or None unless `directory` has its checkpoints and no others."""
+    try:
+        manifests = [checkpoint.manifest for checkpoint in scan(directory, tensors=False) if checkpoint.manifest]
+        if not manifests or any((saved.job, saved.name) != (job, name) for saved in manifests):
+            return None
+        _wait_until_unused(directory, job, say)
+        # An attempt claims the directory before it saves, so the newest one may have no checkpoint.
+        last_attempt = max([*claimed_by(directory), *(saved.attempt for saved in manifests)])
+    except OSError:
+        return None  # reported by runs.check_checkpoints
+
+    folder = runs.make_folder(runs_dir, name, job)
+    text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
+    return RunChoice(folder, text, earlier_attempts=last_attempt)
+
+
+def _open_lock(directory: Path) -> int:
+    return os.open(directory / CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
+
+def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:
+    """Raises UsageError if the run's previous command is still alive, in a place that cannot be seen from here."""
+    import tenacity  # only now: few launches adopt a run, and all should start quickly
+
+    def announce(state: tenacity.RetryCallState) -> None:
+        if state.attempt_number == 1:
+            say(f"zrun: waiting for {job} to release {directory}")
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(BlockingIOError),
+        stop=tenacity.stop_after_delay(LOCK_STAYS_S),
+        wait=tenacity.wait_fixed(_POLL_S),
+        before_sleep=announce,
+    )
+    handle = _open_lock(directory)
+    try:
+        retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except tenacity.RetryError:
+        raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None
+    except OSError:
+        pass  # without locks, the checkpoints' fencing still stops the older writer
+    finally:
+        os.close(handle)
