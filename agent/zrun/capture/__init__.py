@@ -6,6 +6,7 @@ saves and files.
 
     start.py      the entry: decides before the script runs whether this attempt resumes
     capture.py    connects the folders to the rank's hooks and its Training
+    loop_hooks.py takes the calls of the edited loops during a resume
     script/       reads the script's source, its frames and its passes over DataLoaders
     variables/    turns the script's objects into a graph and back
     saving/       puts a state together, and decides when

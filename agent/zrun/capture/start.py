@@ -15,14 +15,13 @@ This module must not import torch.
 
 import builtins
 import json
-import sys
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from types import CodeType, ModuleType, TracebackType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from zrun.capture import refusal
+from zrun.capture.loop_hooks import EditedLoopHooks
 from zrun.capture.refusal import REFUSED, RefusalError
 from zrun.capture.resuming import exits, rewriting
 from zrun.capture.resuming.changed_files import ChangedFiles
@@ -47,14 +46,12 @@ _NEEDED_HOOKS: Final = ("steps", "log-flushing", "checkpoint-tracking", "loader-
 
 
 class Loops:
-    """Surrounds the script as a context manager, and creates the Capture once the script has imported torch.
-
-    In a resume it is also what the edited loops call (resuming/rewriting.py). It passes those calls to the Reentry.
-    """
+    """Surrounds the script as a context manager, and creates the Capture once the script has imported torch."""
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._capture: Capture | None = None
+        self._loop_hooks = EditedLoopHooks(rank)
 
     def prepare(self, arguments: list[str]) -> None:
         """Read the ledger, and arrange for the capture. Call it before `restart.args` are added."""
@@ -74,16 +71,14 @@ class Loops:
             self._prepare(tracker, plan.Start(list(arguments), env.snapshot()))
 
     def _prepare(self, tracker: Tracker, start: plan.Start) -> None:
+        """Act on the deciding entry. `start` has the script's arguments and environment, and gets the plan, if any."""
         rank = self._rank
         entry = self._agreed_entry(tracker)
         logs = Logs(tracker)
         files = ChangedFiles(tracker)
 
         if entry is not None and rank.settings.committed is not None:
-            # `committed` is the step of zrun's newest checkpoint. While it is set, zrun neither passes the script its
-            # own checkpoint nor hides a save of the script that was cut off. Both are needed if the loop is refused.
-            rank.settings = replace(rank.settings, committed=None)
-            tracker.handover.set_aside_unfinished()
+            self._prepare_fallback(tracker)
 
         if entry is not None and entry["event"] == REFUSED and entry["lasting"]:
             return
@@ -94,6 +89,15 @@ class Loops:
             if start.plan is not None:
                 files.prepare_resume(start.plan.training, entry["attempt"])
         when_imported("torch", partial(self._install, tracker, logs, files, start))
+
+    def _prepare_fallback(self, tracker: Tracker) -> None:
+        """Let the script resume from its own checkpoint, in case zrun refuses to resume its loop.
+
+        Once zrun has a checkpoint (`committed` is its step), it normally neither passes the script its own checkpoint,
+        nor hides a save of the script that was cut off. This turns both on again.
+        """
+        self._rank.settings = replace(self._rank.settings, committed=None)
+        tracker.handover.set_aside_unfinished()
 
     def _agreed_entry(self, tracker: Tracker) -> Entry | None:
         """Return the ledger entry that decides whether this attempt resumes.
@@ -122,8 +126,8 @@ class Loops:
             refusal.report(self._rank, "zrun does not resume this loop", declined)
             return start
 
-        # The edited loops find this object under a built-in name, from whichever module they are in.
-        setattr(builtins, rewriting.HOOKS, self)
+        # The edited loops find their hooks under a built-in name, from whichever module they are in.
+        setattr(builtins, rewriting.HOOKS, self._loop_hooks)
         for module in {level.module for level in nest.levels}:
             if module == "__main__":
                 script_hooks_of(self._rank).code_editors.append(partial(_edit_script, nest))
@@ -154,6 +158,7 @@ class Loops:
             capture = Capture(self._rank, tracker, logs, files, start)
             capture.install()
             self._capture = capture
+            self._loop_hooks.capture = capture
         except Exception as error:
             declined = error if isinstance(error, RefusalError) else RefusalError(summarize(error))
             if start.plan is not None:
@@ -167,44 +172,6 @@ class Loops:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         if self._capture is not None:
             self._capture.script_ended(error)
-
-    # The edited loops call the methods below, where `level` is 0 for the outermost loop:
-    #
-    #     enter(level)
-    #     for target in over(level, iterable):    or: while awaits(level) or test:
-    #         if skips(level): continue           true until the saved iteration is reached
-    #         ...
-    #     leave(level)
-
-    def enter(self, level: int) -> None:
-        self._call("enter", level)
-
-    def over(self, level: int, iterable: Iterable[Any]) -> Iterable[Any]:
-        replacement = self._call("over", level, iterable)
-        return iterable if replacement is None else replacement
-
-    def awaits(self, level: int) -> bool:
-        return bool(self._call("awaits", level))
-
-    def skips(self, level: int) -> bool:
-        return bool(self._call("skips", level))
-
-    def leave(self, level: int) -> None:
-        self._call("leave", level)
-
-    def _call(self, name: str, level: int, *more: Any) -> Any:
-        """Call the Reentry's hook `name` with the frame of the edited loop. Return None outside a resume."""
-        reentry = None if self._capture is None or self._rank.child else self._capture.reentry
-        if reentry is None or reentry.is_over:
-            return None
-        # Frame 1 is the hook above, and frame 2 runs the script's loop.
-        caller = sys._getframe(2)  # noqa: SLF001 - documented
-        # `leave` runs in a `finally` block. If the script's exception has ended the loop, that is the real cause.
-        in_flight = sys.exc_info()[1] if name == "leave" else None
-        try:
-            return getattr(reentry, name)(level, caller, *more)
-        except BaseException as error:
-            exits.fail_resume(self._rank, in_flight or error)
 
 
 def _require_hooks() -> Tracker:

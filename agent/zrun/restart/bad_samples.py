@@ -28,7 +28,7 @@ from zrun.watch.pytorch.read_rounds import PassEvidence
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
 from zrun.watch.steps.missing_optimizer import has_optimizer
-from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.read_listener import PassRecord, ReadListener
 from zrun.watch.steps.training import StepSource, training_of
 
 

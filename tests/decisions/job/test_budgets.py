@@ -25,7 +25,7 @@ from tests.decisions.playbook import (
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass, JobState
-from zrun.decisions.job.recovery.restart_policy import remaining_budgets
+from zrun.decisions.job.recovery.budgets import remaining_budgets
 from zrun.decisions.transitions import Stage
 from zrun.spec.job import Backoff, Budgets, Data, JobSpec, Restart, Rule, spec_to_dict
 

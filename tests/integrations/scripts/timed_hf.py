@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from zrun.restart.resume import framework_checkpoints
+from zrun.restart.resume import framework_saves
 from zrun.state.disk import commit
 from zrun.state.resume.state_sequence import StateSequence
 from zrun.state.saves import saving
@@ -26,7 +26,7 @@ parser.add_argument("--outage-until", type=int, default=0)
 options = parser.parse_args()
 
 clock = SimpleNamespace(now=0, monotonic=lambda: clock.now, time=lambda: clock.now)
-framework_checkpoints.time = clock
+framework_saves.time = clock
 saving.SaveClock = partial(saving.SaveClock, clock=clock.monotonic)
 saving.Countdown = partial(saving.Countdown, clock=clock.monotonic)
 

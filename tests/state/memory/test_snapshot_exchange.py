@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.state.memory import exchange as snapshot_exchange
-from zrun.state.snapshot.save import Snapshot
+from zrun.state.snapshot.sealing import Snapshot
 from zrun.watch.rank.consensus import Consensus
 
 

@@ -10,6 +10,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
 from zrun.watch.guard import Guard
 from zrun.watch.steps import reads
+from zrun.watch.steps.read_listener import ReadListener
 
 __all__ = ["install", "rank"]
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
@@ -21,7 +22,7 @@ def listen(rank):
 
     def listen(name, guard=None, **functions):
         added.append(Patches(FEATURES[name], dataloader))
-        reads.listen(added[-1], rank.rank, reads.ReadListener(guard or Guard(name, pytest.fail), **functions))
+        reads.listen(added[-1], rank.rank, ReadListener(guard or Guard(name, pytest.fail), **functions))
         return added[-1]
 
     yield listen

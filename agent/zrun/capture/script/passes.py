@@ -31,7 +31,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import ReadListener
+from zrun.watch.steps.read_listener import ReadListener
 from zrun.watch.steps.training import StepSource, training_of
 
 _ATTRIBUTE: Final = "_zrun_pass"

@@ -5,47 +5,35 @@ other jobs' checkpoints are never picked up, and the output directory may change
 """
 
 import functools
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
 from zrun.restart.fixed_size import SizeTerms
 from zrun.restart.resume import (
-    chooser,
     failed_loads,
     renamed_weights,
     settings,
 )
 from zrun.restart.resume.call_matching import Call
-from zrun.restart.resume.catalog import Catalog, Format, Stamp
+from zrun.restart.resume.catalog import Catalog, Format
 from zrun.restart.resume.chooser import Candidate
+from zrun.restart.resume.framework_saves import FrameworkSaveLog
 from zrun.restart.resume.identity import TrainingIdentity, TrainingMatch
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.restart.resume.proposal import Proposer
 from zrun.restart.saves.save_interval import OtherSave
-from zrun.restart.script_saves import hooks, staging
+from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.announcements import FrameworkTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
-from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.sigterm import handed_over
-
-
-class _RegularSave(NamedTuple):
-    """A save by the framework's own schedule."""
-
-    path: str
-    step: int
-    previous_stamp: Stamp | None
-    """A *stamp* is the size and time of a checkpoint's last file. This one is from before the save."""
 
 
 class FrameworkCheckpoints:
@@ -74,8 +62,6 @@ class FrameworkCheckpoints:
         self._guard = Guard("automatic resume", self._rank.warn)
         self._extras = extra_saves_of(self._rank)
         """The extra saves, which the framework writes when zrun asks."""
-        self._regular: _RegularSave | None = None
-        """The newest regular save, until it is known to be complete."""
 
         if (tracker := hooks.current()) is not None:
             # If zrun has renamed the output folder for the script's set-up, this moves its files back.
@@ -88,6 +74,7 @@ class FrameworkCheckpoints:
         """Knows which of the job's trainings this is, and writes its entries to the ledger."""
         self._catalog = Catalog(self._rank, self._tracker, checkpoints)
         """Lists that training's checkpoints."""
+        self._saves = FrameworkSaveLog(self._rank, self._guard, self._identity, self._catalog, checkpoints)
 
         self._chosen: Entry | None = None
         """The ledger's entry for the checkpoint that the framework is to load."""
@@ -252,12 +239,25 @@ class FrameworkCheckpoints:
             self._report_inexact_resume()
 
         with self._guard:
-            # The load has overwritten `param_groups`, so only `defaults` still has the settings of today's script.
-            defaults = settings.of_groups((getattr(optimizer, "defaults", {}) for optimizer in optimizers), "optimizer")
-            self.optimizers_built(defaults, restored=bool(chosen))
-            # This ends the job if it is about to repeat the training that another run has left unfinished.
-            self._identity.give_way_to_unfinished_run(defaults)
+            self._check_optimizer_settings(optimizers, restored=bool(chosen))
+        self._follow_model(create_changes, chosen)
 
+        if chosen.get("unsaved"):
+            self._rank.report_risk(
+                NOT_RESTORED,
+                f"the framework's checkpoint lacks changed buffers or per-rank values: {', '.join(chosen['unsaved'])}",
+                "Add ZrunCallback to the trainer's callbacks, which saves them.",
+            )
+
+    def _check_optimizer_settings(self, optimizers: Iterable[Any], *, restored: bool) -> None:
+        # The load has overwritten `param_groups`, so only `defaults` still has the settings of today's script.
+        defaults = settings.of_groups((getattr(optimizer, "defaults", {}) for optimizer in optimizers), "optimizer")
+        self.optimizers_built(defaults, restored=restored)
+        # This ends the job if it is about to repeat the training that another run has left unfinished.
+        self._identity.give_way_to_unfinished_run(defaults)
+
+    def _follow_model(self, create_changes: Callable[[], ModelChanges], chosen: Entry) -> None:
+        """Restore the flags that were recorded with the `chosen` checkpoint, and begin to watch the model."""
         if chosen.get("flags"):
             # The resume is wrong without these flags, so no guard may turn an error into a warning.
             self._model_changes = create_changes()
@@ -272,46 +272,15 @@ class FrameworkCheckpoints:
             if changes:
                 self._verifier.use_model(changes.model)
 
-        if chosen.get("unsaved"):
-            self._rank.report_risk(
-                NOT_RESTORED,
-                f"the framework's checkpoint lacks changed buffers or per-rank values: {', '.join(chosen['unsaved'])}",
-                "Add ZrunCallback to the trainer's callbacks, which saves them.",
-            )
-
     # Recording saves
 
-    @contextmanager
-    def saving(self, find_path: Callable[[], str], step: int | None = None, *, lasting: bool = True) -> Iterator[None]:
-        """Surround the framework's save, and record "saving" before it and "saved" after it.
-
-        The first record is needed because the framework deletes older checkpoints before it returns. After a kill at
-        that moment, the ledger might otherwise name only deleted checkpoints.
-
-        `lasting` says that the save goes among the framework's other checkpoints, so it can replace an extra save.
-        """
-        path = self._guard.wrap(find_path)() if self._tracker is not None else None
-        if path is None:
-            yield
-            return
-
-        self._guard.wrap(self._delete_superseded_extras)()
-        fields = self._describe_save(step)
-        # An extra save is written under a hidden name. Record its final path, and its end only once it is renamed.
-        if (staged := staging.current()) is not None:
-            path = str(staged.target)
-            fields["extra"] = True
-
-        previous_stamp = self._catalog.stamp(path)
-        self._identity.record("saving", path=path, stamp=previous_stamp, **fields)
-        yield
-        if staged is not None:
-            staged.when_published.append(functools.partial(self._saved, path, previous_stamp, fields))
-            return
-        self._saved(path, previous_stamp, fields)
-        if lasting and not fields["after_stop"]:
-            self._regular = _RegularSave(path, step or self.format.to_candidate(Path(path)).step, previous_stamp)
-            self._guard.wrap(self._delete_superseded_extras)()
+    def saving(
+        self, find_path: Callable[[], str], step: int | None = None, *, lasting: bool = True
+    ) -> AbstractContextManager[None]:
+        """Surround the framework's save, and record it. It is `lasting` if it goes among the other checkpoints."""
+        if self._tracker is None:
+            return nullcontext()
+        return self._saves.saving(find_path, functools.partial(self._describe_save, step), step, lasting=lasting)
 
     def _describe_save(self, step: int | None) -> dict[str, Any]:
         """Return the ledger's fields for a checkpoint of this moment, most of which say what it omits."""
@@ -331,31 +300,8 @@ class FrameworkCheckpoints:
             fields["samples"] = self._guard.wrap(self.locate)()
         return fields
 
-    def _saved(self, path: str, previous_stamp: Stamp | None, fields: dict[str, Any]) -> None:
-        # An unchanged stamp means that the save is still being written in the background. A remote one has no stamp.
-        if (after := self._catalog.stamp(path)) != previous_stamp or "://" in path:
-            self._identity.record("saved", path=path, stamp=after, **fields)
-            self._catalog.add(Path(path), fields, ended_at=time.monotonic())
-            sources.writes_to(Path(path).parent)
-
-    def _delete_superseded_extras(self) -> None:
-        """Delete the extra saves that the newest regular save makes needless, if that is complete.
-
-        Another rank or thread may still be writing the regular save, so this is tried again later.
-        """
-        if self._regular is None:
-            return
-        path, step, previous_stamp = self._regular
-        if names := self._extras.superseded_by(path, step):
-            # `untracked` keeps these file operations from being taken for the script's.
-            with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
-                checkpoint = chooser.inspected(self.format.find_defect, Candidate(Path(path), step))
-                if self._catalog.stamp(path) != previous_stamp and not checkpoint.defect:
-                    self._extras.delete(names, step)
-                    self._regular = None
-
     def finish(self) -> None:
-        self._guard.wrap(self._delete_superseded_extras)()
+        self._guard.wrap(self._saves.delete_superseded_extras)()
         self._extras.training = ""
         # A call that returns after a stop signal has not completed its training.
         if not handed_over(self._rank):

@@ -22,7 +22,7 @@ from zrun.state.loaders import worker_pools
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.read_listener import PassRecord, ReadListener
 
 
 class BatchSeeder:

@@ -26,7 +26,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.read_listener import PassRecord, ReadListener
 from zrun.watch.steps.training import training_of
 
 FEATURE: Final = "loader-workers"

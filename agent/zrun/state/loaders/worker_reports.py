@@ -5,13 +5,6 @@ could take hours. Asking the workers only at a snapshot would make it wait, and 
 
 `serve` runs torch's own worker loop between stand-ins for its two queues. It is the target of the worker's process, so
 it works with every start method.
-
-A worker answers with (number, batch). The report takes the place of the number, and unpickling it in the rank puts it
-into an inbox and gives the plain number again. So torch, the thread that pins memory and the script receive what they
-always do, and a batch that raises has a report too.
-
-The rank sends a `Restore` through the queue of indices, so it takes effect between two known batches. A
-`TakeState`, which asks for the state_dict() of a streamed dataset, goes the same way.
 """
 
 import time
@@ -26,9 +19,9 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
 
 from zrun.core.errors import message_of
-from zrun.state.data import worker_generators
 from zrun.state.data.worker_generators import States
-from zrun.state.marks.in_worker import SeekingInit, TakeState, WorkerData
+from zrun.state.loaders.worker_state import LoaderWorkerState
+from zrun.state.marks.in_worker import SeekingInit, TakeState
 from zrun.state.marks.stream_state import TakenState
 
 
@@ -54,7 +47,7 @@ class Report(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """Tells a worker to set its generators."""
+    """Tells a worker to set its generators. It travels among the requests, so it acts between two known batches."""
 
     states: States
     drawn: frozenset[str]
@@ -95,7 +88,11 @@ def _deliver(address: int, report: Report) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Envelope:
-    """Is sent in the place of a batch's number. Unpickling it delivers the report, and gives that number."""
+    """Carries a report in the place of the number in a worker's answer, which is (number, batch).
+
+    Unpickling it in the rank delivers the report, and gives the plain number again. So torch, the thread that pins
+    memory and the script receive what they always do, and a batch that raises has a report too.
+    """
 
     address: int
     report: Report
@@ -136,27 +133,16 @@ class _ReportingWorker:
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
-        self._info: Any = None
-        """torch's WorkerInfo, which exists once its loop asks for a request."""
-        self._generators: dict[str, Any] = {}
-        self._states: States | None = None
-        """As of the last answer. None until the next request, at the start and after a Restore."""
-        self._initial: States | None = None
-        """The states to send as `initial` in the next report."""
-        self._answered = 0
-
+        self._state = LoaderWorkerState(setup.collate_fn, setup.init_fn, setup.seeking)
         self._restore_steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
         self._dropped_error: ExceptionWrapper | None = None
+        """The first error among the answers that `put` has dropped."""
         self._problem = ""
         self._failed = False
 
-        self._data: WorkerData | None = None
-        """Follows this worker's copy of the dataset: a stream's state_dict(), and attributes that change."""
         self._wants_stream_state = False
         self._stream_state: TakenState | None = None
-        self._changed_counters: list[str] = []
         self._asked_at = 0.0
-        self._drawn_before_restore: frozenset[str] = frozenset()
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
         """Return the next request for torch's loop. The queue from the rank may hold:
@@ -166,7 +152,7 @@ class _ReportingWorker:
         Restore              zrun sets the generators
         anything else        torch starts a new pass, or ends the worker
         """
-        self._info = self._info or get_worker_info()
+        self._state.info = self._state.info or get_worker_info()
         while True:
             while self._restore_steps:
                 if (own_request := self._guarded(self._restore_steps.popleft())) is not None:
@@ -179,18 +165,19 @@ class _ReportingWorker:
             else:
                 break
 
-        if self._states is None:
-            self._guarded(self._take_initial_states)
+        if self._state.states is None:  # the first request, or the first after a Restore
+            self._guarded(self._state.take_initial_states)
         is_for_batch = isinstance(request, tuple)
         if is_for_batch and self._wants_stream_state:
-            self._stream_state = self._guarded(self._take_stream_state) or TakenState(None, self._problem)
-        elif not is_for_batch and self._data is not None:  # a new pass, or the worker's end
-            self._guarded(self._data.end_pass)
+            self._stream_state = self._guarded(self._state.take_stream_state) or TakenState(None, self._problem)
+        elif not is_for_batch and self._state.data is not None:  # a new pass, or the worker's end
+            self._guarded(self._state.data.end_pass)
         self._wants_stream_state = False
         self._asked_at = time.monotonic()
         return request
 
     def put(self, answer: tuple[Any, Any]) -> None:
+        """Send an answer of torch's loop to the rank, with a report."""
         number, batch = answer
         raised = isinstance(batch, ExceptionWrapper)
         # A request without a number is one of a Restore's steps.
@@ -205,22 +192,22 @@ class _ReportingWorker:
                 batch = self._dropped_error
             self._dropped_error = None
 
-        changed = self._guarded(self._collect_changes) or {}
+        changed = self._guarded(self._state.collect_changes) or {}
         busy_s = time.monotonic() - self._asked_at
         report = Report(
-            self._info.id,
+            self._state.info.id,
             number,
-            self._initial,
+            self._state.initial,
             changed,
             self._problem,
             busy_s,
             self._stream_state,
-            self._changed_counters,
+            self._state.changed_counters,
         )
 
         self._stream_state = None
-        self._changed_counters = []
-        self._initial = None
+        self._state.changed_counters = []
+        self._state.initial = None
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
     def _guarded(self, action: Callable[[], Any]) -> Any:
@@ -234,64 +221,25 @@ class _ReportingWorker:
             self._problem = f"{type(error).__name__}: {message_of(error)}"
             return None
 
-    def _find_generators(self) -> None:
-        holders = {"dataset": self._info.dataset, "collate_fn": self._setup.collate_fn, "init_fn": self._setup.init_fn}
-        self._generators |= worker_generators.find(holders)
-        if len(self._generators) > worker_generators.MAX_GENERATORS:
-            raise OverflowError(f"they have more than {worker_generators.MAX_GENERATORS} generators")
-
-    def _read_generators(self) -> States:
-        return {name: worker_generators.read(generator) for name, generator in self._generators.items()}
-
-    def _take_initial_states(self) -> None:
-        self._find_generators()
-        self._data = self._data or WorkerData(self._info, self._setup.seeking, self._generators)
-        self._states = self._read_generators()
-        self._initial = self._states
-
-    def _take_stream_state(self) -> TakenState:
-        assert self._data is not None
-        # A stream's state includes the generators that have been drawn from, in this worker or in the one it resumes.
-        self._data.drawn |= self._drawn_before_restore
-        return self._data.take_state(self._read_generators())
-
-    def _collect_changes(self) -> States:
-        assert self._data is not None
-        self._answered += 1
-        # Loading a batch may create a generator. A search is slow, so it runs only after answers 1, 2, 4, ...
-        if self._answered.bit_count() == 1:
-            self._find_generators()
-            self._changed_counters = self._data.changed_counters()
-
-        before = self._states or {}
-        self._states = self._read_generators()
-        changed = {name: state for name, state in self._states.items() if state != before.get(name)}
-        self._data.drawn.update(changed)
-        return changed
-
     # Restoring
 
     def _queue_restore(self, restore: Restore) -> None:
-        self._states = None
-        self._drawn_before_restore = restore.drawn
+        self._state.states = None
+        self._state.drawn_before_restore = restore.drawn
         self._restore_steps.append(partial(self._probe, restore))
         self._restore_steps.append(partial(self._set_generators, restore))
         self._restore_steps.extend(partial(_unnumbered_request, indices) for indices in restore.pending)
 
     def _probe(self, restore: Restore) -> tuple[None, Any] | None:
-        if restore.probe and self._missing_generators(restore):
+        """Request a batch if a generator is missing, because loading a sample may create it."""
+        if restore.probe and self._state.missing_generators(restore.drawn & restore.states.keys()):
             return _unnumbered_request(restore.probe[0])
         return None
 
     def _set_generators(self, restore: Restore) -> None:
-        if names := self._missing_generators(restore):
+        if names := self._state.missing_generators(restore.drawn & restore.states.keys()):
             self._problem = f"the generator {names[0]} does not exist any more"
-        for name in restore.states.keys() & self._generators.keys():
-            worker_generators.write(self._generators[name], restore.states[name])
-
-    def _missing_generators(self, restore: Restore) -> list[str]:
-        self._find_generators()
-        return sorted((restore.drawn & restore.states.keys()) - self._generators.keys())
+        self._state.write_generators(restore.states)
 
 
 def _unnumbered_request(indices: Any) -> tuple[None, Any]:

@@ -4,7 +4,7 @@ A *mark* is the state of a stream after some batch, and has one *part* from each
 this worker's part, and `SeekingInit` loads it in a resume. For a map-style dataset, this module only notices counters
 that change.
 
-worker_reports.py calls it, and carries its results to the rank.
+worker_state.py calls it, and worker_reports.py carries its results to the rank.
 """
 
 from collections.abc import Callable, Mapping
@@ -57,7 +57,7 @@ class WorkerData:
 
     def __init__(self, info: Any, seeking: SeekingInit | None, generators: Mapping[str, Any]) -> None:
         self.drawn: set[str] = set()
-        """The names of the generators that the worker has drawn from. worker_reports.py adds to them."""
+        """The names of the generators that the worker has drawn from. worker_state.py adds to them."""
         self._info = info
         self._state: StreamState | None = None
         """None unless the dataset is a stream with a state_dict()."""

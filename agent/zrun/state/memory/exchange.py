@@ -15,7 +15,8 @@ from typing import NamedTuple
 import torch
 
 from zrun.state.memory.cadence import Measurements, SlotState
-from zrun.state.snapshot.save import Snapshot, Snapshots
+from zrun.state.snapshot.save import Snapshots
+from zrun.state.snapshot.sealing import Snapshot
 from zrun.watch.objects.devices import synchronize
 from zrun.watch.rank.consensus import Consensus
 

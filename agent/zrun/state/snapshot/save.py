@@ -1,69 +1,33 @@
 """Periodic snapshots of one rank in host memory, the same for CPU and accelerator state.
 
-A *slot* is a file in memory that holds one snapshot. To *seal* it is to append its header and digests, which makes it
-valid. A rank's *share* is the shards that it copies. An *index* numbers all of the rank's captured shards, and a
-*position* only those in its slot: with the share [0, 3, 5], the shard with index 3 is at position 1.
-
-Two slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
-survives a fault at any moment. Ranks on one node split the shards that they were verified to share.
-
-A rank holds every shard that it would write to a checkpoint, so a snapshot can be lent to the save of the same step.
-The exception is a snapshot that omits frozen shards, such as the base model under LoRA. Of those, the slot has only a
-checksum, the *content id*.
+A *slot* is a file in memory that holds one snapshot. It is valid once it is *sealed* with its header and digests. Two
+slots alternate. The older one is overwritten only after every rank has sealed the newer one, so a complete snapshot
+survives a fault at any moment.
 """
 
-import threading
 import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, cast
 
 import torch
 
-from zrun.core.errors import describe_error
 from zrun.core.ipc.snapshots import SlotHeader
 from zrun.restart.models.checksums import pack_checksums
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.snapshot import slot as snapshot_slot
 from zrun.state.snapshot.files import this_node
+from zrun.state.snapshot.sealing import Snapshot, seal_snapshot
 from zrun.state.snapshot.share import SnapshotShare, find_share
 from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.collector import collector_paused
 from zrun.state.tensors.side_copy import SideCopy, SideStream
-from zrun.state.tensors.staging import Spread
 from zrun.watch.objects.shards import Shard
 
 _SEALED_INLINE: Final = 1 << 20
 """Up to this size, computing the digests is cheaper than starting a thread."""
-_SEALED_IN_THREADS: Final = 256 << 20
-"""From this size, the digests of an overlapped copy are computed by several threads."""
-
-
-@dataclass(slots=True)
-class Snapshot:
-    """This rank's part of one snapshot."""
-
-    step: int
-    bytes: int
-    setup_s: float
-    """Time spent allocating and pinning, which later snapshots do not repeat."""
-    indices: list[int]
-    """The captured shards that this rank holds, in the slot's order."""
-    omits: bool = False
-    """Whether frozen shards were left out."""
-    contended_s: float = 0.0
-    """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
-    overlapped_s: float = 0.0
-    """If the copy overlapped with training, the time until it was sealed."""
-    torn: bool = False
-    """The overlapped copy was discarded; `error` says why."""
-    sealed: bool = False
-    error: str = ""
-    finished: threading.Event = field(default_factory=threading.Event)
-    """Set once it is sealed or has failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +75,8 @@ class Snapshots:
         self._in_use: Callable[[], bool] | None = None
         """Says whether that save is still reading the lent slot."""
 
+    # Ranks on one node split the shards that they have in common. Those that this rank copies are its *share*.
+
     def held(self, state: CapturedState) -> dict[int, Shard]:
         """This rank's share, by index into the captured shards."""
         return {index: state.shards[index] for index in self._share_of(state).indices}
@@ -124,6 +90,8 @@ class Snapshots:
         if self._share is None or self._share.replicas is not state.replicas:
             self._share = find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
         return self._share
+
+    # Writing a slot. `omitted` has the indices of frozen shards to leave out, such as the base model's under LoRA.
 
     def prepare(self, state: CapturedState, omitted: Container[int]) -> Slot:
         """Map the slot that `take` would write now, and return it. Raises CheckpointError or OSError."""
@@ -140,7 +108,7 @@ class Snapshots:
         return slot
 
     def _tensors(self, state: CapturedState, omitted: Container[int]) -> list[torch.Tensor]:
-        """Return the share's tensors by position. An empty tensor holds the place of each omitted shard."""
+        """Return the share's tensors in order. An empty tensor holds the place of each omitted shard."""
         nothing = torch.empty(0, device="cpu")
         return [nothing if index in omitted else state.shards[index].local for index in self._share_of(state).indices]
 
@@ -150,7 +118,7 @@ class Snapshots:
     ) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError.
 
-        `omitted` maps the index of each shard that is to be left out to its content id. There are three cases:
+        `omitted` gives a checksum (*content id*) to store in place of each omitted shard. There are three cases:
 
             with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
             a small snapshot         it is copied and sealed before this returns
@@ -163,7 +131,7 @@ class Snapshots:
         share = self._share_of(state)
         held_shards = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.header_fields})
-        # The slot knows only positions, so the dicts and sets below use those.
+        # The slot numbers only its own shards: with the share [0, 3, 5], the shard with index 3 is at *position* 1.
         content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
         copied = {position: shard for position, shard in enumerate(held_shards) if position not in content_ids}
         tensors = self._tensors(state, omitted)
@@ -174,14 +142,14 @@ class Snapshots:
         setup_s = time.perf_counter() - started
         snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
 
+        # A frozen tensor is not copied again if the slot already has it with the same fingerprint.
         frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen}
         deferrable = {
             position
             for position, shard in copied.items()
             if overlap and overlap.waits(shard.name) and overlap.stream.accepts(shard.local)
         }
-        # `fill` copies the tensors, except for frozen ones that the slot has already with the same fingerprint. It also
-        # leaves the deferrable ones, and returns each of those paired with its destination, by position.
+        # `fill` copies the tensors now, except for the deferrable ones, which it returns with their destinations.
         deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
         slot.omit(content_ids)
 
@@ -191,7 +159,9 @@ class Snapshots:
         if overlap and deferred_pairs:
 
             def finish_on_thread(copy: SideCopy) -> None:
-                self._sealing.start(lambda: _seal(slot, header, snapshot, contended, side=copy, threads=self._threads))
+                self._sealing.start(
+                    lambda: seal_snapshot(slot, header, snapshot, contended, side=copy, threads=self._threads)
+                )
 
             try:
                 names = [held_shards[position].name for position in deferred_pairs]
@@ -205,14 +175,18 @@ class Snapshots:
             snapshot.sealed = True
             snapshot.finished.set()
         else:
-            self._sealing.start(lambda: _seal(slot, header, snapshot, contended))
+            self._sealing.start(lambda: seal_snapshot(slot, header, snapshot, contended))
         self.pending = snapshot
         return snapshot
+
+    # Lending a slot to a save
 
     def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
         """Let a checkpoint of `step` be written from the pending snapshot, which spares it a copy of its own.
 
-        Return None unless that snapshot is of `step` and complete. `in_use` says whether the save is still reading.
+        A rank's share includes every shard that it would write to a checkpoint.
+
+        Return None unless that snapshot is of `step` and omits nothing. `in_use` says whether the save still reads it.
         """
         snapshot = self.pending
         slot = self._target
@@ -235,6 +209,8 @@ class Snapshots:
         if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
         return self._lent is self._target, self._lent is self._kept
+
+    # Completing and dropping snapshots
 
     @property
     def sealing(self) -> bool:
@@ -279,37 +255,6 @@ def _fingerprints(tensors: dict[int, torch.Tensor]) -> dict[int, str]:
         position: f"{0 if tensor.is_inference() else tensor._version}:{checksum}"  # noqa: SLF001 - no public name
         for (position, tensor), checksum in zip(tensors.items(), pack_checksums([*tensors.values()]), strict=True)
     }
-
-
-def _seal(
-    slot: Slot,
-    header: SlotHeader,
-    snapshot: Snapshot,
-    contended: bool,
-    *,
-    side: SideCopy | None = None,
-    threads: int = 1,
-) -> None:
-    """Seal the slot on the background thread, after finishing a `side` copy. The outcome goes into `snapshot`."""
-    cpu_started = time.thread_time()
-    started_at = time.perf_counter()
-    try:
-        with ThreadPoolExecutor(threads, "zrun-digest") as pool:
-            spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _SEALED_IN_THREADS else map
-            if side is not None:
-                side.run(spread)
-            slot.seal(header, spread)
-        snapshot.sealed = True
-    except Exception as error:  # reported by the training thread
-        slot.distrust()
-        snapshot.torn = side is not None
-        snapshot.error = describe_error(error)
-
-    if side is not None:
-        snapshot.overlapped_s = time.perf_counter() - started_at
-    if contended:
-        snapshot.contended_s = time.thread_time() - cpu_started
-    snapshot.finished.set()
 
 
 def _usefulness(path: str, job: str, resumed: int) -> tuple[int, int]:

@@ -17,7 +17,7 @@ from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.read_listener import PassRecord, ReadListener
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -22,7 +22,7 @@ from zrun.core.host.private_files import open_append, read_plain
 from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.pytorch.crash_search import LoaderWorker, find_crashing_sample
 from zrun.watch.rank.context import RankContext, spool_folder
-from zrun.watch.steps.reads import PassRecord
+from zrun.watch.steps.read_listener import PassRecord
 
 _STACK_HEADING: Final = "Fatal Python error"
 

@@ -23,7 +23,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.pytorch.dead_workers import DeadWorkers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import OwnRequests, PassRecord, ReadListener
+from zrun.watch.steps.read_listener import OwnRequests, PassRecord, ReadListener
 
 _FEWEST_FOR_MISFIT: Final = 3
 """If only two samples do not fit together, either may be the odd one."""

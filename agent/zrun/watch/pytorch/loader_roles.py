@@ -18,7 +18,7 @@ from typing import Any, Final
 from zrun.watch.pytorch.dataset_names import DatasetNames, shuffles, weakly
 from zrun.watch.pytorch.read_rounds import PassEvidence, ReadRounds
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.reads import PassRecord
+from zrun.watch.steps.read_listener import PassRecord
 from zrun.watch.steps.training import StepSource, training_of
 
 _USUAL_LEAD: Final = 3

@@ -14,7 +14,7 @@ from zrun.core.ipc.time_account import Part
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
-from zrun.watch.steps.reads import PassRecord, ReadListener
+from zrun.watch.steps.read_listener import PassRecord, ReadListener
 from zrun.watch.steps.training import StepSource
 from zrun.watch.timing.reads import ReadTimer
 

@@ -26,7 +26,7 @@ import torch
 from zrun.watch.pytorch import backward_loss
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
-from zrun.watch.steps.reads import PassRecord
+from zrun.watch.steps.read_listener import PassRecord
 
 
 @dataclass(eq=False)

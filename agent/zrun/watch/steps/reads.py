@@ -1,31 +1,17 @@
-"""The one owner of the reads from torch's DataLoader. It changes nothing itself, and imports none of its listeners.
-
-`Reads` wraps two methods of torch's iterator, once each and only while a feature listens:
+"""Wraps two methods of torch's DataLoader iterator, and calls the features that listen to them (read_listener.py).
 
     a request   `_next_index` takes one batch's indices from the sampler. With workers, requests run ahead of the reads.
     a read      `__next__` hands one batch to the script.
 
-A feature calls `listen` with a `ReadListener`. Its functions get the `PassRecord` of the current *pass*, which is one
-iteration over the loader. It says which batch is being read, and whether it can be training data. The listeners
-nest like wrappers, in the order of `ORDER`: the first is called first before a read or request, and last after it.
+A listener may `prepare` a request and change its indices (`request`). It may `observe` a read, `serve` a batch in its
+place, or hear that it has `failed`.
 
-One read without workers calls the listeners' functions like this:
-
-    serve                        in order; it may return a batch itself, and so skip all below
-      observe, up to its yield   in order
-        prepare                  in order; then torch takes the indices from the sampler
-        request                  in reverse; then torch loads the batch
-      failed                     in reverse, if the read has raised
-      observe, after its yield   in reverse
-
-With workers, `prepare` and `request` are for a later batch than the one that is being read.
+Each method is wrapped once for all features, so that they run in a fixed order, and share one record of each *pass*
+over the loader. This module changes no batch itself, and imports none of its listeners.
 """
-
-# ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -37,85 +23,13 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.read_listener import ORDER, OwnRequests, PassRecord, ReadListener
 from zrun.watch.steps.training import Training, training_of
 
-ORDER: Final = (
-    # Continues the saved pass of a captured loop (capture/script/passes.py). It comes first, because after a resume it
-    # serves batches without reading them, and the other listeners must not count those.
-    "loop-passes",
-    # Seeds each batch (state/loaders/batch_seeding.py). It wraps the indices in an object that carries the seed, so its
-    # `request` must run after those below, which need the plain indices.
-    "batch-seeding",
-    # Saves and restores the workers' generators (state/loaders/worker_pools.py).
-    "loader-workers",
-    # Names each batch (watch/pytorch/batch_ids.py).
-    "batch-ids",
-    # Times each read (watch/pytorch/progress.py).
-    "read-times",
-    # Replaces the indices of known bad samples (restart/bad_samples.py). Its `request` runs before those above, so
-    # that they record the samples that are really read.
-    "bad-samples",
-    # Shows the watchdog that the rank waits for data (watch/pytorch/progress.py).
-    "data-loader",
-    # Finds the sample that has made a read fail, which "bad-samples" then reports.
-    "failing-sample",
-)
 _READ: Final = "_BaseDataLoaderIter.__next__"
 _REQUEST: Final = "_BaseDataLoaderIter._next_index"
 _Outcome = tuple[Any, BaseException | None]
 """The batch or the exception of a read."""
-
-
-class OwnRequests(list[Any]):
-    """The sampler of a loader that zrun reads for itself. No listener hears of its reads."""
-
-
-@dataclass(slots=True, eq=False)
-class PassRecord:
-    """The current pass of one iterator. It must not refer to the iterator, which would keep the workers alive."""
-
-    is_stream: bool
-    is_ignored: bool
-    """zrun reads this loader for itself (OwnRequests), so no listener is called."""
-    in_training_thread: bool = False
-    is_evaluation: bool = True
-    """Gradients are off, or the rank is in the phase `eval`. Only the other reads can be training data."""
-    indices: Any = None
-    """The indices of the batch that is being read, or was just read. None for a stream, and while they are unknown."""
-    in_workers: dict[int, Any] = field(default_factory=dict)
-    """The indices of the batches that the script has yet to receive from workers, by torch's number for them."""
-    skip: int = 0
-    """Set by `prepare`: the number of batches to drop from the sampler before this request."""
-    is_empty: bool = False
-    """Set by `prepare`: the pass ends without asking the sampler."""
-    parts: dict[type, Any] = field(default_factory=dict)
-    """A listener may keep its own data about the pass here, as one object under that object's class."""
-
-    def note_request(self, iterator: Any, indices: Any) -> None:
-        """Record the indices that the iterator is about to load. A listener that replaces them calls this again."""
-        kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
-        # Only an iterator with workers numbers its requests. `_send_idx` is the number that this one will get.
-        if hasattr(iterator, "_send_idx"):
-            self.in_workers[iterator._send_idx] = kept
-        else:
-            self.indices = kept
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class ReadListener:
-    """The functions of one feature. They get torch's iterator and its record, and `guard` takes their exceptions."""
-
-    guard: Guard
-    prepare: Callable[[Any, PassRecord], None] | None = None
-    """Called before a request."""
-    request: Callable[[Any, PassRecord, Any], Any] | None = None
-    """Called with the indices of a request. It returns those to load."""
-    observe: Callable[[Any, PassRecord], Observation] | None = None
-    """A generator that yields once. The read happens at the `yield`, which then returns (batch, exception)."""
-    serve: Callable[[Callable[[Any], Any], Any], Any] | None = None
-    """Called as `serve(read, iterator)`. It returns `read(iterator)` or its own batch, and must guard itself."""
-    failed: Callable[[Any, PassRecord, BaseException], None] | None = None
-    """Called with the exception of a read, before the observers get it."""
 
 
 class Reads:
@@ -139,6 +53,8 @@ class Reads:
         self._observing: list[tuple[Guard, Callable[..., Observation]]] = []
         self._serving: list[Callable[..., Any]] = []
         self._failing: list[tuple[Guard, Callable[..., None]]] = []
+
+    # Adding and removing listeners
 
     def listen(self, patches: Patches, rank: RankContext, listener: ReadListener) -> None:
         """Call `listener` until the feature's `patches` are removed."""
@@ -180,6 +96,8 @@ class Reads:
             self._wrappers.pop(target).remove()
         return sorted(users, key=lambda listener: ORDER.index(users[listener].feature.name))
 
+    # Following a pass. `_request` and `_read` are the two wrappers, and `original` is torch's method.
+
     def _begin_pass(self, iterator: Any) -> PassRecord:
         is_stream = isinstance(getattr(iterator, "_dataset", None), IterableDataset)
         record = PassRecord(is_stream, isinstance(getattr(iterator, "_index_sampler", None), OwnRequests))
@@ -210,6 +128,7 @@ class Reads:
         if record.is_ignored:
             return original(iterator)
 
+        # Through the record, `prepare` may have batches skipped, or end the pass.
         record.skip = 0
         for guard, prepare in self._preparing:
             try:
@@ -238,7 +157,10 @@ class Reads:
         return indices
 
     def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
-        """Read one batch through all `serve` functions. Each gets the next inner one, down to `_observe`."""
+        """Read one batch through all `serve` functions. Each may call the next, or return a batch of its own.
+
+        With the functions a and b, the calls nest as a -> b -> `_observe` -> torch's `__next__`.
+        """
         read = partial(self._observe, original)
         for serve in self._serving:
             read = partial(serve, read)

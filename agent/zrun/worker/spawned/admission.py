@@ -5,6 +5,7 @@ agent/job/added_ranks.py is the other side.
 
 import math
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -42,6 +43,14 @@ def wait(limit_s: float = math.inf) -> bool:
             return False
         time.sleep(_POLL_S)
     return True
+
+
+def current_rendezvous() -> str:
+    """Return the port or the file at which the group has met, which tells it from other groups at the same time."""
+    store = sys.modules["torch.distributed.distributed_c10d"]._get_default_store()  # noqa: SLF001 - no public accessor
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return str(getattr(store, "port", None) or getattr(store, "path", ""))
 
 
 def _path(pid: int) -> Path:

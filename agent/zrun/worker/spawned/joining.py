@@ -27,7 +27,8 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.spawned import exits
 
 if TYPE_CHECKING:
-    from zrun.worker.spawned.member import Membership, ScriptMembership
+    from zrun.worker.spawned.member import Membership
+    from zrun.worker.spawned.script_member import ScriptMembership
 
 _MAX_READS: Final = 2000
 

@@ -20,7 +20,6 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks.layers import Layer
-from zrun.core.hooks.patches import is_on
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host import trust
 from zrun.core.ipc.command_folder import CommandFolder
@@ -31,13 +30,13 @@ from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.watch import monitoring
 from zrun.watch.errors import hook_frames, report
-from zrun.watch.process import script_children
 from zrun.watch.rank.context import RankContext, armed_rank
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
 from zrun.worker.spawned import admission, child
 from zrun.worker.spawned.child import WorkerContext, WorkerStart
-from zrun.worker.spawned.overlap import SaverLock
+from zrun.worker.spawned.overlap import SaverLock, follow_saves
+from zrun.worker.spawned.script_member import ScriptMembership
 from zrun.worker.startup import output
 
 _ADMISSION_S: Final = 10.0
@@ -85,20 +84,19 @@ class Membership:
             self._start = None
             return
 
-        if self._start is None:
-            self._start = child.own_start()
-            if self._start is not None:
-                return  # a worker, which was set up when it started
+        if self._start is not None:  # the process is about to join another group
+            self._start = _with_earlier_steps(self._start)
+            return
 
-            self._start = self._read_invitation()
-            if self._start is None:
-                return  # a helper
+        self._start = child.own_start()
+        if self._start is not None:
+            return  # a worker, which was set up when it started
+
+        self._start = self._read_invitation()
+        if self._start is not None:
             # Without the `handover`, the process's saves are not tracked yet. That begins once it has joined.
             child.set_up(replace(self._start, handover=None))
-
-        # The process has just been invited, or is about to join another group. Look up how far earlier groups have
-        # trained. That must happen before the rendezvous, while the new group cannot have recorded a step.
-        self._start = replace(self._start, trained_until=child.last_step_of_attempt(self._start))
+            self._start = _with_earlier_steps(self._start)
 
     def _read_invitation(self) -> WorkerStart | None:
         try:
@@ -121,13 +119,7 @@ class Membership:
             child.report_reads(self._start, reads)
 
     def _become_rank(self, start: WorkerStart, number: int, size: int) -> None:
-        """Make this process rank `number` of `size`.
-
-        1. `admission.announce` creates a heartbeat block, and tells the agent of the new rank.
-        2. The agent has the shim watch the process, and create the channels for its output.
-        3. `admission.wait` returns True once that is done. Otherwise the output stays where it has gone so far.
-        4. The process installs a rank's hooks, and starts its monitoring.
-        """
+        """Make this process rank `number` of `size`."""
         env.drop(env.INVITATION)  # the children of a rank only work for it
         # These are the stdout and stderr that lead to zrun's logs so far, by file descriptor.
         streams = start.spools
@@ -144,17 +136,24 @@ class Membership:
         # is in no later stack turns that prediction off.
         rank.script_caller = Membership.join.__code__
         self._rank = rank
-        rank.heartbeat = HeartbeatWriter(admission.announce(rank, self.pid, number, size, _rendezvous()))
+
+        # `announce` creates a heartbeat block, and tells the agent of the new rank.
+        rank.heartbeat = HeartbeatWriter(
+            admission.announce(rank, self.pid, number, size, admission.current_rendezvous())
+        )
         rank.enter_phase(Phase.SETUP)
 
+        # The shim then creates the *spools*, which carry the rank's output to its own log. If that takes too long, the
+        # output stays where it has gone so far.
         folder = Path(env.get(env.SPOOL_DIR))
         rank.spools = {}
         if admission.wait(_ADMISSION_S):
             _connect_output(rank, folder, streams)
+
         rank.batch_record = RecordWriter(folder, number)
         child.install(rank, start, _RANK_FEATURES)
         self._stop_watching = monitoring.start_in_worker(rank, folder)
-        self._lock = _follow_saves()
+        self._lock = follow_saves()
 
     def leave(self) -> None:
         if self._lock is not None:
@@ -187,55 +186,9 @@ class Membership:
         self.end(error if trace is not None and trace.tb_frame.f_back is None else None)
 
 
-class ScriptMembership:
-    """The script's own part in its groups. It is a rank already, and only tells the agent of them."""
-
-    def __init__(self, script: RankContext) -> None:
-        self.pid = os.getpid()
-        self._script = script
-        self._lock: SaverLock | None = None
-
-    def prepare(self) -> None:
-        """Do nothing, because the script is set up."""
-
-    def join(self, _reads: list[str]) -> None:
-        from zrun.watch.collectives import recorder
-
-        script = self._script
-        distributed = sys.modules["torch.distributed"]
-        number = distributed.get_rank()
-        size = distributed.get_world_size()
-        # Nothing changes if the job has several ranks anyway, or if the group has no other member.
-        if script.world_size > 1 or size == 1:
-            return
-        if number != 0:
-            if script_children.living_workers():
-                script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
-            return
-
-        recorder.count_anew(script)  # the new peers number their collectives from 1, so the script must too
-        script.has_own_peers = True
-        self._lock = _follow_saves()
-        script.note(RankEventKind.JOINED, pid=self.pid, index=0, size=size, rendezvous=_rendezvous())
-
-    def leave(self) -> None:
-        if self._lock is not None:
-            self._lock.release()
-            self._lock = None
-        self._script.note(RankEventKind.LEFT_GROUP)
-
-    def end(self, _error: BaseException | None) -> None:
-        """Do nothing, because the script's end is reported like any rank's."""
-
-
-def _follow_saves() -> SaverLock | None:
-    """Begin to check whether another group saves at the same time, if the script's saves are tracked."""
-    if not is_on("checkpoint-tracking"):
-        return None
-    from zrun.restart.script_saves import hooks
-
-    tracker = hooks.current()
-    return None if tracker is None else SaverLock(tracker)
+def _with_earlier_steps(start: WorkerStart) -> WorkerStart:
+    """Add how far earlier groups have trained. Call it before the rendezvous, while the new group has no steps."""
+    return replace(start, trained_until=child.last_step_of_attempt(start))
 
 
 def _connect_output(rank: RankContext, folder: Path, streams: dict[int, MarkedStream]) -> None:
@@ -246,11 +199,3 @@ def _connect_output(rank: RankContext, folder: Path, streams: dict[int, MarkedSt
                 output.connect(folder, rank.rank, descriptor)
                 rank.spools[descriptor] = MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
     rank.stderr_spool = spool_path(folder, rank.rank, 2)
-
-
-def _rendezvous() -> str:
-    """Return the port or the file at which the group has met, which tells it from other groups at the same time."""
-    store = sys.modules["torch.distributed.distributed_c10d"]._get_default_store()  # noqa: SLF001 - no public accessor
-    while hasattr(store, "underlying_store"):
-        store = store.underlying_store
-    return str(getattr(store, "port", None) or getattr(store, "path", ""))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from zrun.core import env
+from zrun.core.hooks.patches import is_on
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.history import CONCURRENT_GROUPS
 from zrun.formats.script_saves.ledger import Entry
@@ -67,3 +68,13 @@ class SaverLock:
         self._tracker.ledger.listeners.remove(self._on_entry)
         if self._descriptor is not None:
             os.close(self._descriptor)
+
+
+def follow_saves() -> SaverLock | None:
+    """Begin to check whether another group saves at the same time, if the script's saves are tracked."""
+    if not is_on("checkpoint-tracking"):
+        return None
+    from zrun.restart.script_saves import hooks
+
+    tracker = hooks.current()
+    return None if tracker is None else SaverLock(tracker)

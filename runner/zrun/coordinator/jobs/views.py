@@ -9,11 +9,11 @@ A node's report has one *row* for each rank, which is its heartbeat packed into 
 from typing import Any, TypeVar, cast
 
 from zrun.coordinator.jobs.clock import MachineClock
+from zrun.coordinator.jobs.live_node import live_node, report_age_s
 from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.timing import WatchdogState
-from zrun.coordinator.nodes.table import NodeEntry, NodeTable
+from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
-from zrun.core.ipc.time_account import unpack_accounts
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.cache import ViewCache
@@ -31,7 +31,6 @@ from zrun.decisions.views.standstill import StandstillWatch
 from zrun.decisions.views.status import (
     LiveNode,
     current_speed,
-    gpu_statuses,
     incident_view,
     job_summary,
     job_view,
@@ -64,7 +63,7 @@ class JobViews:
         self._job = job
         self._past = ViewCache()
         """The views of past attempts and incidents, which no longer change."""
-        self._restored: dict[str, Any] = {}
+        self._stored_verdict: dict[str, Any] = {}
         """The fields of a finished job's verdict.json that the journal cannot supply after a restart."""
         self._measured: dict[str, Any] | None = None
         """What the ranks have measured in their first steps, with the number of that attempt."""
@@ -87,7 +86,7 @@ class JobViews:
         nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
         blocks = [
             NodeRows(
-                node_entry.node, rows=node_entry.block(job.job, job.attempt), heard_s=_report_age_s(node_entry, now)
+                node_entry.node, rows=node_entry.block(job.job, job.attempt), heard_s=report_age_s(node_entry, now)
             )
             for node_entry in nodes
         ]
@@ -110,7 +109,7 @@ class JobViews:
             view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.current]
             # `disorder` warns that the script's collective timeout would expire before the watchdog acts.
             view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
-        return self._with_timestamps(self._with_restored(view))
+        return self._with_timestamps(self._with_reported_values(view))
 
     def summary(self) -> JobSummary:
         """Return the job's row in the job list. The list is read often, so no rank rows are unpacked."""
@@ -128,7 +127,7 @@ class JobViews:
             **view,
             **overdue_view(self._job, self._clock.now(), self.standstill.latest),
             "step": min(steps) if steps and not self._job.over else view["step"],
-            "total_steps": max(totals, default=0) or self._restored.get("total_steps"),
+            "total_steps": max(totals, default=0) or self._stored_verdict.get("total_steps"),
         }
 
     def history(self) -> JobHistory:
@@ -146,23 +145,7 @@ class JobViews:
             standstill=self.standstill.latest,
             saves=self.series.saves.seconds,
         )
-        return self._with_timestamps(self._with_restored(view))
-
-    def restore_from_verdict(self, verdict: dict[str, Any]) -> None:
-        """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
-        self._measured = verdict.get("measured")
-        is_current = verdict.get("state") == self._job.state.value and verdict.get("attempt") == self._job.attempt
-        if self._job.over and is_current:
-            unjournaled = ("nodes", "total_steps", "step_s", "time")
-            self._restored = {name: verdict[name] for name in unjournaled if verdict.get(name)}
-
-    def _with_restored(self, view: _Verdict) -> _Verdict:
-        """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
-        view["measured"] = self._first_step_measurements()
-        view["loss"] = self.series.loss
-        if self._restored and self._job.over and not any(node["ranks"] for node in view["nodes"]):
-            return cast("_Verdict", {**view, **self._restored})
-        return view
+        return self._with_timestamps(self._with_reported_values(view))
 
     def incident(self, number: int) -> IncidentDetail:
         view = incident_view(self._job, number, submitted_unix=self._submitted_unix)
@@ -195,7 +178,30 @@ class JobViews:
     def _nodes(self, now: float) -> dict[str, LiveNode]:
         """Return the latest reports of the job's current and former nodes."""
         table = self._table.nodes
-        return {name: self._node(table[name], now) for name in self._job.nodes if name in table}
+        job = self._job
+        return {
+            name: live_node(table[name], job.job, job.attempt, now, over=job.over)
+            for name in job.nodes
+            if name in table
+        }
+
+    # The nodes' reports are not journaled, so a restarted coordinator takes some values from the job's verdict.json.
+
+    def restore_from_verdict(self, verdict: dict[str, Any]) -> None:
+        """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
+        self._measured = verdict.get("measured")
+        is_current = verdict.get("state") == self._job.state.value and verdict.get("attempt") == self._job.attempt
+        if self._job.over and is_current:
+            unjournaled = ("nodes", "total_steps", "step_s", "time")
+            self._stored_verdict = {name: verdict[name] for name in unjournaled if verdict.get(name)}
+
+    def _with_reported_values(self, view: _Verdict) -> _Verdict:
+        """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
+        view["measured"] = self._first_step_measurements()
+        view["loss"] = self.series.loss
+        if self._stored_verdict and self._job.over and not any(node["ranks"] for node in view["nodes"]):
+            return cast("_Verdict", {**view, **self._stored_verdict})
+        return view
 
     def _first_step_measurements(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
@@ -212,50 +218,3 @@ class JobViews:
             measurements.append(report.measured)
         self._measured = {**merge_measurements(measurements), "attempt": current.number}
         return self._measured
-
-    def _node(self, node_entry: NodeEntry, now: float) -> LiveNode:
-        """Gather what the views show of one node: its current state, or its ranks' last one if the job is over."""
-        job = self._job.job
-        attempt = self._job.attempt
-        # The latest report on a finished job may have no rows, or be gone. `last` gives the latest one that had rows.
-        report = node_entry.job(job)
-        report_with_rows = node_entry.last(job)
-        over = self._job.over
-        is_released = over and report is None  # the node no longer reports on the job
-        shown_report = report_with_rows if is_released else report
-
-        total_steps = report.total_steps if report else 0
-        if not total_steps and report_with_rows:
-            total_steps = report_with_rows.total_steps
-
-        # A rank's account says on what it has spent its time.
-        timed_report = report_with_rows if over else report
-        accounts = unpack_accounts(timed_report.accounts) if timed_report and timed_report.attempt == attempt else {}
-
-        return LiveNode(
-            accounts=accounts,
-            heard_s=_report_age_s(node_entry, now),
-            connected=node_entry.connected,
-            rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
-            total_steps=total_steps,
-            metrics=shown_report.metrics if shown_report else {},
-            phase_names=node_entry.phase_names(job),
-            warnings=shown_report.warnings if shown_report else (),
-            standings=node_entry.standings(job),
-            left_behind=report.left_behind if report else (),
-            host=node_entry.vitals.host,
-            gpus=gpu_statuses(node_entry.vitals),
-            standbys=report.standbys if report else (),
-            usage=node_entry.usage(job, attempt),
-            held=report.held if report else None,
-            session=report.session if report else False,
-            missing_mirror=report.missing_mirror if report else "",
-            mirrored_step=report.mirrored_step if report else 0,
-            mirrored=report.mirrored if report else 0,
-            memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
-        )
-
-
-def _report_age_s(node_entry: NodeEntry, now: float) -> float:
-    """Return how long ago the node's latest report came."""
-    return max(0.0, now - node_entry.came)

@@ -1,13 +1,7 @@
-"""The latest report from each node, with its arrival time and rank rows.
+"""The latest report from each node, with its arrival time. A report has one *row* of progress for each rank.
 
-A report has one *row* for each rank, with that rank's progress. A job's rows arrive packed into a *block* of bytes.
-They are unpacked at their first use, and then cached until the next report.
-
-A *beat* is a short report with only the parts that change all the time, such as the rows. It is merged into the node's
-last full report when someone reads that.
-
-Two clocks appear. The *machine clock* is that of the jobs' state machines. The *silence clock* leaves out the
-coordinator's own stalls, and so measures for how long a node has really been silent.
+An agent sends a full report, and then *beats*: short reports with only the parts that change all the time, such as the
+rows. Thousands may arrive per second, so they are merged and unpacked only when someone reads them.
 """
 
 import contextlib
@@ -37,20 +31,16 @@ class RowCache:
 
 @dataclass(slots=True)
 class NodeEntry:
-    """What is known of a node during one *incarnation*, or start, of its agent, which `boot` identifies.
-
-    `take` and `take_beat` store what arrives. Most other methods read one job's part of the latest report. That has no
-    rows once the ranks have gone, so `last` and `last_rows` go back to the latest report that had some.
-    """
+    """What is known of a node during one *incarnation*, or start, of its agent, which `boot` identifies."""
 
     node: str
     boot: str
 
     # Contact with the agent.
     heard: float
-    """When the latest report arrived, on the silence clock."""
+    """When the latest report arrived, on the *silence clock*, which leaves out the coordinator's own stalls."""
     came: float
-    """The same moment on the machine clock."""
+    """The same moment on the *machine clock*, which the jobs' state machines use."""
     connected: bool = True
     silent: bool = False
     """Whether the node has been declared silent. Its next report resets this."""
@@ -78,9 +68,36 @@ class NodeEntry:
     """The newest beat since `_report`. It stays packed: 10,000 arrive per second, and freeing one object is ten
     times cheaper than freeing ten scattered ones.
     """
-    _last: dict[str, JobReport] = field(default_factory=dict)
+    _last_with_rows: dict[str, JobReport] = field(default_factory=dict)
     """Job -> the latest report with rows that preceded `_report`."""
     _cache: RowCache | None = None
+
+    # Storing what arrives
+
+    def take(self, report: NodeReport | None) -> None:
+        """Replace the report, or invalidate it with None. Keep the old rows, in case no later report has any."""
+        if self.report is not None:
+            for job, job_report in self.report.jobs.items():
+                if job_report.rows:
+                    self._last_with_rows[job] = job_report
+
+        self._report = report
+        self._beat = None
+        self._cache = None
+        self.serial = report.serial if report is not None else 0
+
+    def take_beat(self, serial: int, beat: bytes) -> None:
+        """Store a beat in place of the previous one."""
+        self.serial = serial
+        self._beat = beat
+        self._cache = None
+
+    def reborn(self, boot: str, heard: float, came: float) -> "NodeEntry":
+        """Return an entry for the agent's next incarnation, preserving the last rank rows."""
+        self.take(None)
+        return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last_with_rows=self._last_with_rows)
+
+    # Reading the latest report
 
     @property
     def report(self) -> NodeReport | None:
@@ -95,55 +112,17 @@ class NodeEntry:
             cache.report = join(self._report, unpack(self._beat))
         return cache.report or self._report
 
-    def take(self, report: NodeReport | None) -> None:
-        """Replace the report, or invalidate it with None. The old report's jobs that had rows are kept for `last`."""
-        if self.report is not None:
-            for job, job_report in self.report.jobs.items():
-                if job_report.rows:
-                    self._last[job] = job_report
+    def _row_cache(self) -> RowCache:
+        if self._cache is None:
+            self._cache = RowCache()
+        return self._cache
 
-        self._report = report
-        self._beat = None
-        self._cache = None
-        self.serial = report.serial if report is not None else 0
-
-    def reborn(self, boot: str, heard: float, came: float) -> "NodeEntry":
-        """Return an entry for the agent's next incarnation, preserving the last rank rows."""
-        self.take(None)
-        return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last=self._last)
-
-    def take_beat(self, serial: int, beat: bytes) -> None:
-        """Store a beat in place of the previous one."""
-        self.serial = serial
-        self._beat = beat
-        self._cache = None
+    @property
+    def vitals(self) -> Vitals:
+        return self.report.vitals if self.report else Vitals()
 
     def job(self, job: str) -> JobReport | None:
         return self.report.jobs.get(job) if self.report else None
-
-    def last(self, job: str) -> JobReport | None:
-        """Return the latest report with rows, for display after the job has finished."""
-        job_report = self.job(job)
-        return job_report if job_report is not None and job_report.rows else self._last.get(job)
-
-    def reported_jobs(self) -> set[str]:
-        """Return the jobs for which this node has data to display."""
-        return {*self._last, *(self.report.jobs if self.report is not None else ())}
-
-    def store_report(self, job: str, report: JobReport) -> None:
-        """Keep a report that did not arrive over the connection, for display."""
-        self._last[job] = report
-
-    def forget(self, job: str) -> None:
-        self._last.pop(job, None)
-
-    def block(self, job: str, attempt: int) -> bytes:
-        """Return this attempt's packed rows, from the beat if it has any. Empty if the node reports another attempt."""
-        job_report = self._report.jobs.get(job) if self._report is not None else None
-        if job_report is None or job_report.attempt != attempt:
-            return b""
-        rows = rows_in(self._beat, job) if self._beat is not None else None
-        return job_report.rows if rows is None else rows
 
     def usage(self, job: str, attempt: int) -> NodeUsage | None:
         job_report = self.job(job)
@@ -168,6 +147,16 @@ class NodeEntry:
                 standings[int(rank)] = unpack_positions(positions, job_report.previous_collectives.get(rank, []))
         return standings
 
+    # The ranks' progress. A job's rows arrive packed into one *block* of bytes.
+
+    def block(self, job: str, attempt: int) -> bytes:
+        """Return this attempt's packed rows, from the beat if it has any. Empty if the node reports another attempt."""
+        job_report = self._report.jobs.get(job) if self._report is not None else None
+        if job_report is None or job_report.attempt != attempt:
+            return b""
+        rows = rows_in(self._beat, job) if self._beat is not None else None
+        return job_report.rows if rows is None else rows
+
     def rows_of(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows; empty if the node reports another attempt or malformed rows."""
         cache = self._row_cache().rows
@@ -175,17 +164,17 @@ class NodeEntry:
             cache[job, attempt] = _unpacked(self.block(job, attempt))
         return cache[job, attempt]
 
-    def completed_of(self, job: str, attempt: int) -> int | None:
-        """Return the newest step completed by all local ranks (0 for none), or None if there are no rows."""
-        ranks, done = self.done_of(job, attempt)
-        return done if ranks else None
-
     def done_of(self, job: str, attempt: int) -> tuple[int, int]:
         """How many ranks of this attempt are here, and the newest step that all of them have completed."""
         cache = self._row_cache().done
         if (job, attempt) not in cache:
             cache[job, attempt] = count_completed(self.block(job, attempt))
         return cache[job, attempt]
+
+    def completed_of(self, job: str, attempt: int) -> int | None:
+        """Return the newest step completed by all local ranks (0 for none), or None if there are no rows."""
+        ranks, done = self.done_of(job, attempt)
+        return done if ranks else None
 
     def pace_of(self, job: str, attempt: int) -> Pace | None:
         """Return the local ranks' pace in this attempt, or None if there are no rows."""
@@ -196,19 +185,28 @@ class NodeEntry:
             cache[job, attempt] = pace([NodeRows(self.node, block)]) if has_whole_rows else None
         return cache[job, attempt]
 
+    # Finished jobs. A report has no rows once the ranks have gone, so the last one that had some is kept for display.
+
+    def last(self, job: str) -> JobReport | None:
+        """Return the latest report on this job that had rows."""
+        job_report = self.job(job)
+        return job_report if job_report is not None and job_report.rows else self._last_with_rows.get(job)
+
     def last_rows(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows from the latest report that had any."""
         last = self.last(job)
         return _unpacked(last.rows) if last is not None and last.attempt == attempt else []
 
-    def _row_cache(self) -> RowCache:
-        if self._cache is None:
-            self._cache = RowCache()
-        return self._cache
+    def reported_jobs(self) -> set[str]:
+        """Return the jobs for which this node has data to display."""
+        return {*self._last_with_rows, *(self.report.jobs if self.report is not None else ())}
 
-    @property
-    def vitals(self) -> Vitals:
-        return self.report.vitals if self.report else Vitals()
+    def store_report(self, job: str, report: JobReport) -> None:
+        """Keep a report that did not arrive over the connection, for display."""
+        self._last_with_rows[job] = report
+
+    def forget(self, job: str) -> None:
+        self._last_with_rows.pop(job, None)
 
 
 class NodeTable:

@@ -1,14 +1,6 @@
-"""The rank's side of a heartbeat block: writes its status (0.2 µs per store) and reads the control block.
+"""The rank's side of a heartbeat block: writes its status (0.2 µs per store) and reads the agent's requests.
 
 Forked children, such as DataLoader workers, must not write to it.
-
-The *control block* is the part that the agent writes, to ask for a stop or a save at a certain step. For example:
-
-1. The agent writes request 1, "stop after step 41". Each rank reads it with `stop_request`.
-2. A rank that has not passed step 41 calls `acknowledge(1)`. If any rank has, request 2 names a later step.
-3. Once all ranks have acknowledged a request, the agent marks it as `confirmed`, and they stop after its step.
-
-The block also has a *ring* of the last 64 collectives, each in the slot of its number modulo 64.
 
 In `layout.U64.pack_into(self._map, layout.STEP, step)`, U64 is a `struct.Struct` and STEP is the field's offset. Some
 fields are assigned as a slice instead, because `pack_into` first clears the bytes, and the agent might read that zero.
@@ -40,7 +32,7 @@ _MAX_READS: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class StopRequest:
-    """The content of the control block. `confirmed` means that all ranks have acknowledged it, so `step` is final."""
+    """A request to stop or save. `confirmed` means that all ranks have acknowledged it, so `step` is final."""
 
     kind: layout.StopKind
     sequence: int
@@ -90,7 +82,7 @@ class HeartbeatWriter:
         self._progress = 0
         self._meetings = 0
         self._meeting_thread = threading.get_ident()
-        """The thread that last entered a meeting, which is taken to be the training thread."""
+        """The training thread, taken to be the last that has entered one of zrun's own exchanges (a *meeting*)."""
         self._coll_seq = 0
         self._group_seqs: dict[int, int] = {}
         """The number of collectives entered in each process group. `_coll_seq` counts those of all groups."""
@@ -119,84 +111,7 @@ class HeartbeatWriter:
         """Record that the watcher thread has acquired the GIL."""
         layout.F64.pack_into(self._map, layout.BEAT_AT, time.monotonic())
 
-    # The agent's requests for evidence and memory
-
-    def flight_asked(self) -> int:
-        """How often the agent has asked for torch's flight recorder."""
-        return int(layout.U64.unpack_from(self._map, layout.FLIGHT_ASKED)[0])
-
-    def profile_asked(self) -> int:
-        return int(layout.U64.unpack_from(self._map, layout.PROFILE_ASKED)[0])
-
-    def abort_asked(self) -> bool:
-        return bool(self._map[layout.ABORT_ASKED])
-
-    def memory_limit(self, use: layout.RankMemory) -> int | None:
-        """The bytes that the ranks of this node may hold for `use`, or None if the agent has not said."""
-        stored = int(layout.U64.unpack_from(self._map, layout.MEMORY_LIMITS + use * layout.U64.size)[0])
-        return stored - 1 if stored else None  # the limit is stored plus one, so that 0 can mean "never written"
-
-    def memory_wanted(self, use: layout.RankMemory) -> bool:
-        """Whether the agent wants back what the ranks hold for `use`."""
-        return bool(self._map[layout.MEMORY_WANTED + use])
-
-    def mirror_wait_s(self) -> float:
-        """How long the next periodic snapshot must wait, so that the agent can copy (mirror) another node's."""
-        until = float(layout.F64.unpack_from(self._map, layout.MIRROR_BUSY_UNTIL)[0])
-        return max(0.0, until - time.monotonic())
-
-    # Memory and the device
-
-    def put_staged_bytes(self, size: int) -> None:
-        self._map[layout.STAGED_BYTES : layout.STAGED_BYTES + layout.U64.size] = layout.U64.pack(size)
-
-    def put_gpu_memory(self, memory: layout.GpuMemory) -> None:
-        for index, size in enumerate(memory):
-            at = layout.GPU_MEMORY + index * layout.U64.size
-            self._map[at : at + layout.U64.size] = layout.U64.pack(size)
-
-    def put_state_bytes(self, size: int) -> None:
-        self._map[layout.STATE_BYTES : layout.STATE_BYTES + layout.U64.size] = layout.U64.pack(size)
-
-    def put_device_wait(self, share: float | None) -> None:
-        """Publish the share of a step in which the device waits for other ranks. None means that it is unknown."""
-        # The share is stored plus one, so that 0 can mean "never written". A stored -1 means "unknown".
-        stored = -1.0 if share is None else 1.0 + share
-        self._map[layout.DEVICE_WAIT : layout.DEVICE_WAIT + layout.F64.size] = layout.F64.pack(stored)
-        if share is None:
-            self.time.forget_device_wait()
-        else:
-            self.time.set_device_wait(share)
-
-    def collective_entered_at(self) -> float:
-        """When the rank entered its newest collective, or 0.0."""
-        return float(layout.F64.unpack_from(self._map, layout.COLL_ENTERED_AT)[0])
-
-    def host_moved_at(self) -> float:
-        """When the rank last made progress or entered a collective."""
-        (progress_at,) = layout.F64.unpack_from(self._map, layout.PROGRESS_AT)
-        (entered_at,) = layout.F64.unpack_from(self._map, layout.COLL_ENTERED_AT)
-        return float(max(progress_at, entered_at))
-
-    def put_device_status(self, status: DeviceStatus | None) -> None:
-        """Publish the device's status, or withdraw it with None.
-
-        The record has a sequence lock: a counter that is odd during a write, so that a reader can discard a torn
-        record. A write takes it from 4 to 5 and then to 6. A withdrawal leaves it at 5.
-        """
-        raw = status.pack() if status is not None else b""
-        lock = layout.U64.unpack_from(self._map, layout.DEVICE_LOCK)[0] | 1
-        layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock)
-        if raw:
-            self._map[layout.DEVICE_STATUS : layout.DEVICE_STATUS + len(raw)] = raw
-            layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock + 1)
-
-    def stop_recording(self) -> None:
-        """The recorder has failed, so the rank must not appear to stay in its last collective."""
-        self.lower_flag(layout.Flag.RECORDER)
-        layout.U64.pack_into(self._map, layout.COLL_DONE, layout.U64.unpack_from(self._map, layout.COLL_SEQ)[0])
-
-    # Phases, snapshots and steps
+    # Phases and steps
 
     def progressed(self) -> None:
         """Record progress, which resets the watchdog's timer."""
@@ -220,15 +135,6 @@ class HeartbeatWriter:
             return phase, ""
         raw = self._map[layout.PHASE_NAME : layout.PHASE_NAME + layout.PHASE_NAME_LEN]
         return phase, raw.rstrip(b"\0").decode("utf-8", "replace")
-
-    def copied(self, step: int, size: int) -> None:
-        """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
-        layout.U64.pack_into(self._map, layout.MEMORY_BYTES, size)
-        layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
-
-    def forget_copy(self) -> None:
-        """Record that the snapshots are gone."""
-        self.copied(-1, 0)  # this step is stored as 0
 
     def begin_step(self, step: int, batch: BatchId | None) -> None:
         """Record the start of a step, which counts from 1, and its batch if that is known."""
@@ -260,7 +166,66 @@ class HeartbeatWriter:
         epoch, ordinal, digest = layout.BATCH.unpack_from(self._map, layout.BATCH_AT)
         return str(BatchId(epoch, ordinal, digest)) if ordinal else None
 
-    # Meetings and collectives
+    # Snapshots, memory, the device and metrics
+
+    def copied(self, step: int, size: int) -> None:
+        """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
+        layout.U64.pack_into(self._map, layout.MEMORY_BYTES, size)
+        layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
+
+    def forget_copy(self) -> None:
+        """Record that the snapshots are gone."""
+        self.copied(-1, 0)  # this step is stored as 0
+
+    def put_staged_bytes(self, size: int) -> None:
+        self._map[layout.STAGED_BYTES : layout.STAGED_BYTES + layout.U64.size] = layout.U64.pack(size)
+
+    def put_gpu_memory(self, memory: layout.GpuMemory) -> None:
+        for index, size in enumerate(memory):
+            at = layout.GPU_MEMORY + index * layout.U64.size
+            self._map[at : at + layout.U64.size] = layout.U64.pack(size)
+
+    def put_state_bytes(self, size: int) -> None:
+        self._map[layout.STATE_BYTES : layout.STATE_BYTES + layout.U64.size] = layout.U64.pack(size)
+
+    def put_device_wait(self, share: float | None) -> None:
+        """Publish the share of a step in which the device waits for other ranks. None means that it is unknown."""
+        # The share is stored plus one, so that 0 can mean "never written". A stored -1 means "unknown".
+        stored = -1.0 if share is None else 1.0 + share
+        self._map[layout.DEVICE_WAIT : layout.DEVICE_WAIT + layout.F64.size] = layout.F64.pack(stored)
+        if share is None:
+            self.time.forget_device_wait()
+        else:
+            self.time.set_device_wait(share)
+
+    def put_device_status(self, status: DeviceStatus | None) -> None:
+        """Publish the device's status, or withdraw it with None.
+
+        The record has a sequence lock: a counter that is odd during a write, so that a reader can discard a torn
+        record. A write takes it from 4 to 5 and then to 6. A withdrawal leaves it at 5.
+        """
+        raw = status.pack() if status is not None else b""
+        lock = layout.U64.unpack_from(self._map, layout.DEVICE_LOCK)[0] | 1
+        layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock)
+        if raw:
+            self._map[layout.DEVICE_STATUS : layout.DEVICE_STATUS + len(raw)] = raw
+            layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock + 1)
+
+    def put_metrics(self, metrics: dict[str, Any]) -> None:
+        """Publish the metrics as JSON. An update larger than 640 bytes is ignored."""
+        raw = json.dumps(metrics).encode()
+        if len(raw) > layout.METRICS_MAX:
+            return
+
+        # The sequence lock is odd during the write.
+        lock = layout.U32.unpack_from(self._map, layout.METRICS_LOCK)[0] + 1
+        layout.U32.pack_into(self._map, layout.METRICS_LOCK, lock)
+        self._map[layout.METRICS : layout.METRICS + len(raw)] = raw
+        layout.U32.pack_into(self._map, layout.METRICS_LEN, len(raw))
+        # The mask keeps the lock even, and within 32 bits.
+        layout.U32.pack_into(self._map, layout.METRICS_LOCK, (lock + 1) & 0xFFFFFFFE)
+
+    # Meetings
 
     def enter_meeting(self, channel: int) -> None:
         """Record arrival at a *meeting*, one of zrun's own exchanges. Arriving and leaving count as progress.
@@ -279,6 +244,9 @@ class HeartbeatWriter:
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, 0)
         layout.U64.pack_into(self._map, layout.MEETINGS_COMPLETED, self._meetings)
         self.lower_flag(layout.Flag.MEETING)
+
+    # Collectives. The COLL_* fields describe the newest. A *ring* holds the last 64, each in the slot of its number
+    # modulo 64.
 
     def enter_collective(
         self, op: int, group: int, size: int, *, blocking: bool = False, on_device: bool = False
@@ -307,19 +275,6 @@ class HeartbeatWriter:
         layout.F64.pack_into(self._map, layout.COLL_ENTERED_AT, now)
         layout.U64.pack_into(self._map, layout.COLL_SEQ, sequence)
         return sequence
-
-    def forget_collectives(self) -> None:
-        """Count the collectives from 1 again."""
-        self._coll_seq = 0
-        self._group_seqs.clear()
-        self._unfinished.clear()
-        # Each of these regions ends at the offset of whatever follows it in the block.
-        for start, end in (
-            (layout.COLL_SEQ, layout.METRICS_LOCK),  # the fields of the newest collective
-            (layout.RING_AT, layout.DEVICE_LOCK),  # the ring
-            (layout.OLDEST_AT, layout.SIZE),  # the copies that `show_oldest` has made
-        ):
-            self._map[start:end] = bytes(end - start)
 
     def leave_collective(self, sequence: int) -> None:
         """Record the end of a collective.
@@ -361,21 +316,65 @@ class HeartbeatWriter:
             return None
         return f"{layout.OPS[self._map[layout.COLL_OP]]} #{sequence}"
 
-    # Metrics, and requests to stop or save
+    def collective_entered_at(self) -> float:
+        """When the rank entered its newest collective, or 0.0."""
+        return float(layout.F64.unpack_from(self._map, layout.COLL_ENTERED_AT)[0])
 
-    def put_metrics(self, metrics: dict[str, Any]) -> None:
-        """Publish the metrics as JSON. An update larger than 640 bytes is ignored."""
-        raw = json.dumps(metrics).encode()
-        if len(raw) > layout.METRICS_MAX:
-            return
+    def host_moved_at(self) -> float:
+        """When the rank last made progress or entered a collective."""
+        (progress_at,) = layout.F64.unpack_from(self._map, layout.PROGRESS_AT)
+        (entered_at,) = layout.F64.unpack_from(self._map, layout.COLL_ENTERED_AT)
+        return float(max(progress_at, entered_at))
 
-        # The sequence lock is odd during the write.
-        lock = layout.U32.unpack_from(self._map, layout.METRICS_LOCK)[0] + 1
-        layout.U32.pack_into(self._map, layout.METRICS_LOCK, lock)
-        self._map[layout.METRICS : layout.METRICS + len(raw)] = raw
-        layout.U32.pack_into(self._map, layout.METRICS_LEN, len(raw))
-        # The mask keeps the lock even, and within 32 bits.
-        layout.U32.pack_into(self._map, layout.METRICS_LOCK, (lock + 1) & 0xFFFFFFFE)
+    def stop_recording(self) -> None:
+        """The recorder has failed, so the rank must not appear to stay in its last collective."""
+        self.lower_flag(layout.Flag.RECORDER)
+        layout.U64.pack_into(self._map, layout.COLL_DONE, layout.U64.unpack_from(self._map, layout.COLL_SEQ)[0])
+
+    def forget_collectives(self) -> None:
+        """Count the collectives from 1 again."""
+        self._coll_seq = 0
+        self._group_seqs.clear()
+        self._unfinished.clear()
+        # Each of these regions ends at the offset of whatever follows it in the block.
+        for start, end in (
+            (layout.COLL_SEQ, layout.METRICS_LOCK),  # the fields of the newest collective
+            (layout.RING_AT, layout.DEVICE_LOCK),  # the ring
+            (layout.OLDEST_AT, layout.SIZE),  # the copies that `show_oldest` has made
+        ):
+            self._map[start:end] = bytes(end - start)
+
+    # The agent's requests for evidence and memory
+
+    def flight_asked(self) -> int:
+        """How often the agent has asked for torch's flight recorder."""
+        return int(layout.U64.unpack_from(self._map, layout.FLIGHT_ASKED)[0])
+
+    def profile_asked(self) -> int:
+        return int(layout.U64.unpack_from(self._map, layout.PROFILE_ASKED)[0])
+
+    def abort_asked(self) -> bool:
+        return bool(self._map[layout.ABORT_ASKED])
+
+    def memory_limit(self, use: layout.RankMemory) -> int | None:
+        """The bytes that the ranks of this node may hold for `use`, or None if the agent has not said."""
+        stored = int(layout.U64.unpack_from(self._map, layout.MEMORY_LIMITS + use * layout.U64.size)[0])
+        return stored - 1 if stored else None  # the limit is stored plus one, so that 0 can mean "never written"
+
+    def memory_wanted(self, use: layout.RankMemory) -> bool:
+        """Whether the agent wants back what the ranks hold for `use`."""
+        return bool(self._map[layout.MEMORY_WANTED + use])
+
+    def mirror_wait_s(self) -> float:
+        """How long the next periodic snapshot must wait, so that the agent can copy (mirror) another node's."""
+        until = float(layout.F64.unpack_from(self._map, layout.MIRROR_BUSY_UNTIL)[0])
+        return max(0.0, until - time.monotonic())
+
+    # The *control block* is the part that the agent writes, to ask for a stop or a save at a certain step. For example:
+    #
+    # 1. The agent writes request 1, "stop after step 41". Each rank reads it with `stop_request`.
+    # 2. A rank that has not passed step 41 calls `acknowledge(1)`. If any rank has, request 2 names a later step.
+    # 3. Once all ranks have acknowledged a request, the agent marks it as `confirmed`, and they stop after its step.
 
     def stop_request(self) -> StopRequest | None:
         """Return the request in the control block, or None.

@@ -28,8 +28,10 @@ from zrun.decisions.job.recovery.bad_data import (
     lift_quarantine,
     quarantine_data,
 )
+from zrun.decisions.job.recovery.budgets import charge
+from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
-from zrun.decisions.job.recovery.restart_policy import Decision, charge, decide
+from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.recovery.saved_work import describe_final_save
 from zrun.decisions.job.relaunch import restart_for_launch

@@ -23,7 +23,7 @@ from typing import Final
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.node_faults import NODE_CHECK
-from zrun.decisions.job.recovery.restart_policy import Decision
+from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.start import BACKOFF, SHORTAGE
 from zrun.decisions.job.state import AttemptRecord, BudgetUsage, Job
 from zrun.decisions.policy import Policy

@@ -30,7 +30,7 @@ from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.appends import appended_twice
-from zrun.decisions.job.recovery.restart_policy import remaining_budgets
+from zrun.decisions.job.recovery.budgets import remaining_budgets
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import CheckpointRecord, Job, Member

@@ -3,7 +3,7 @@
 If the failure follows the ranks, the node is taken back and the data or code is blamed as usual. If the job gets past
 the step that failed twice, the fault was the node's.
 
-For example, two attempts crash on node a at step 50, with the same signature (`same_as`). restart_policy.py gets a move
+For example, two attempts crash on node a at step 50, with the same signature (`same_as`). suspect_nodes.py gets a move
 from `propose_move`, which is kept in `job.spent.move`, and the third attempt uses node b instead. If that fails in the
 same way, `check_failure_followed` takes node a back. If it completes step 50, `check_failure_stayed` gives node a a
 *strike*, which counts toward its quarantine.

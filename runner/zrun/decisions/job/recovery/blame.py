@@ -1,4 +1,4 @@
-"""Decides whether a failure is a bug, bad data or chance. restart_policy.py acts on the answer.
+"""Decides whether a failure is a bug, bad data or chance. lasting_failures.py acts on the answer.
 
 This module orders the evidence that its neighbours find:
 

@@ -1,0 +1,92 @@
+"""Allows the ordinary restart while its budget lasts, and counts what the job has used in `job.spent`.
+
+Each class of fault, such as crash or hang, has its own budget. `max_restarts` limits their sum.
+"""
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.states import UNCHARGED, FaultClass
+from zrun.decisions.job.recovery.blame import INFRASTRUCTURE_FAULTS, made_progress
+from zrun.decisions.job.recovery.decision import Decision
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.verdict import Verdict
+from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
+
+
+def decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
+    """Restart if both the fault's budget and `max_restarts` allow it. `prefix` opens the reason."""
+    if fault is FaultClass.OUTAGE:  # the wait for it is over
+        fault = FaultClass.CRASH
+    spec = job.spec
+    limit = budget_limit(job, fault)
+    restart = spec.restart if spec is not None else Restart()
+    used = job.spent.by_class.get(fault, 0)
+
+    # The reason normally names the class, as in "crash restart 1 of 3". If the ranks have taken different `paths`
+    # through the script, the crash or hang is only a symptom. Its budget pays, but the reason omits the word.
+    verdict = job.open_incident.verdict if job.open_incident is not None else None
+    kind = "" if verdict is not None and verdict.paths else f"{fault} "
+
+    if limit is None:
+        reason = f"{prefix}{kind}restarts are unlimited"
+        return Decision(restart=True, reason=reason, backoff_s=_backoff(job, attempt, restart, fault), charged=fault)
+    if used >= limit:
+        return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
+    if job.spent.restarts >= restart.max_restarts:
+        return Decision(restart=False, reason=f"max_restarts of {restart.max_restarts} is exhausted without progress")
+
+    wait = _backoff(job, attempt, restart, fault)
+    # The total to show: with a budget of 5, of which 1 is used, and 2 of `max_restarts` left, this is "restart 2 of 3".
+    most = min(limit, used + restart.max_restarts - job.spent.restarts)
+    reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
+    return Decision(restart=True, reason=reason, backoff_s=wait, charged=fault)
+
+
+def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultClass) -> float:
+    """Return 0 after progress, or else a delay that doubles with each consecutive failure from min to max."""
+    if made_progress(attempt):
+        return 0.0
+    wait: Backoff = restart.backoff.get(fault) or restart.backoff.get("crash") or DEFAULT_BACKOFF["crash"]
+    # The exponent is capped so that the power cannot overflow.
+    doubled = wait.min_s * 2.0 ** min(job.spent.without_progress, 30)
+    return min(wait.max_s, doubled)
+
+
+def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
+    """Charge the decision to the job's restart budgets."""
+    if decision.unfit or decision.free:
+        return
+    spent = job.spent
+    # The next decision compares this signature with its own, to recognize a repeat.
+    spent.same_as = verdict.same_as
+    spent.sync_steps = decision.sync_steps or spent.sync_steps
+    # Since V3, zrun holds no host memory in the attempts after one that has run out of it.
+    if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
+        spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
+    spent.move = decision.move or spent.move
+
+    if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
+        advanced = made_progress(attempt) or bool(decision.quarantine)
+        spent.without_progress = 0 if advanced else spent.without_progress + 1
+    if decision.charged is not None:
+        spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
+        # A class with an unlimited budget does not count toward `max_restarts` either.
+        if budget_limit(job, decision.charged) is not None:
+            spent.restarts += 1
+
+
+def budget_limit(job: Job, fault: FaultClass) -> int | None:
+    """Return the budget of a fault class, or None if unlimited. A class without one uses the crash limit."""
+    budgets = job.spec.restart.budgets if job.spec is not None else Restart().budgets
+    limit: int | None = getattr(budgets, fault.value, budgets.crash)
+    return limit
+
+
+def remaining_budgets(job: Job) -> dict[str, int]:
+    """Return the remainder of each limited budget, for display."""
+    budgets: dict[str, int] = {}
+    for fault in FaultClass:
+        limit = budget_limit(job, fault)
+        if limit is not None and fault not in {FaultClass.SETUP, FaultClass.OUTAGE, *UNCHARGED}:
+            budgets[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
+    return budgets

@@ -1,0 +1,47 @@
+"""The answer of restart_policy.py to a fault, which job/end.py carries out."""
+
+from dataclasses import dataclass
+
+from zrun.core.states import FaultClass
+from zrun.decisions.job.state import RankMove
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out.
+
+    What `charge` (budgets.py) records depends on which field is set:
+
+        Field            Uses a budget    Counts as an attempt without progress    Remembered, to recognize a repeat
+        free or unfit    no               no                                       no
+        move             no               no                                       yes
+        charged          yes              if it made none (see below)              yes
+
+    A quarantine counts as progress, and an infrastructure fault leaves that count as it is.
+    """
+
+    restart: bool
+    reason: str
+    backoff_s: float = 0.0
+    charged: FaultClass | None = None
+    quarantine: tuple[str, ...] = ()
+    lift: tuple[str, ...] = ()
+    """The data to take back, because leaving it out has not helped."""
+    unfit: tuple[str, ...] = ()
+    """New nodes on which the job could not start. Those in `exclude` are suspected of a fault instead."""
+    hint: str = ""
+    """What the user can do if a plain `zrun resume` would fail again."""
+    sync_steps: tuple[int, int] | None = None
+    """The steps that later attempts synchronize to locate a device error."""
+    exclude: tuple[str, ...] = ()
+    """Suspect nodes that the next attempt avoids."""
+    move: RankMove | None = None
+    """Set if ranks move to another node, to show whether their failure follows them."""
+    recurs: bool = False
+    """Another attempt is expected to fail in the same way."""
+    free: bool = False
+    """The failure was of zrun's making or part of an outage, and counts against no limit."""
+    waits: bool = False
+    """The restart is one try in the wait for an outage to end."""
+    first_incident: int | None = None
+    """The incident in which the bug first came. Set if it shows the bug's step or batch better than the latest."""

@@ -1,0 +1,88 @@
+"""Decides the restart when a node may be to blame for the fault. restart_policy.py tries three cases:
+
+- The job has run before, but cannot start on a new node.
+- A node's hardware is broken.
+- The same failure has come twice on one node.
+"""
+
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.decisions.job.membership.exclusion import can_continue_without, find_replacements
+from zrun.decisions.job.membership.rank_move import propose_move
+from zrun.decisions.job.recovery.batch_quarantine import steps_to_synchronize
+from zrun.decisions.job.recovery.budgets import decide_by_budget
+from zrun.decisions.job.recovery.decision import Decision
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.root_cause.verdict import Verdict
+
+_BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+
+
+def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) -> tuple[str, ...]:
+    """Return the new nodes that kept the attempt from starting, or none if there was also another cause."""
+    verdict = incident.verdict
+    if verdict is None or verdict.failure is None or verdict.failure.kind not in _BEFORE_RANKS:
+        return ()
+
+    # A node is proven if the job has run on it since the user's latest launch or resume.
+    proven_nodes = {
+        node
+        for before in job.attempts
+        if before.number > job.launched_after and before.started_at is not None
+        for node in before.nodes
+    }
+    new_nodes = [node for node in attempt.nodes if node not in proven_nodes]
+    if not proven_nodes or attempt.started_at is not None:
+        return ()
+
+    failures = [failure for failure in incident.failures if failure.kind in _BEFORE_RANKS]
+    nodes_by_failure = [_implicated_nodes(failure, new_nodes) for failure in failures]
+    return tuple(sorted({node for nodes in nodes_by_failure for node in nodes})) if all(nodes_by_failure) else ()
+
+
+def _implicated_nodes(failure: Failure, new_nodes: list[str]) -> list[str]:
+    """Return the failure's node if it is new, or else the new nodes that it could not reach."""
+    if failure.node in new_nodes:
+        return [failure.node]
+    return [node for node in new_nodes if node in failure.unreachable_nodes]
+
+
+def decide_for_new_nodes(newcomers: tuple[str, ...]) -> Decision:
+    reason = (
+        f"the job has run on other nodes and could not be started on {', '.join(newcomers)}: continuing on the "
+        "remaining nodes"
+    )
+    return Decision(restart=True, reason=reason, unfit=newcomers)
+
+
+def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
+    """Continue without the broken nodes, or else retry on them.
+
+    Replacement is free only if the nodes confirm the fault. Otherwise an error that occurs everywhere could put a whole
+    cluster in quarantine.
+    """
+    names = ", ".join(broken)
+    replaceable = can_continue_without(job, broken)
+    if replaceable and all(job.nodes[node].hardware_problem for node in broken):
+        return Decision(restart=True, reason=f"continuing without {names}", exclude=broken)
+
+    decision = decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
+    if not decision.restart:
+        return replace(decision, hint=f"repair or replace {names} (see `zrun doctor`), then run `zrun resume`")
+    if replaceable:
+        return replace(decision, reason=f"continuing without {names}", backoff_s=0.0, exclude=broken)
+    return replace(decision, reason=f"no node can replace {names}; {decision.reason}")
+
+
+def decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Decision | None:
+    """Try a repeated failure on another node before blaming the data or the code. The extra attempt is free."""
+    move = propose_move(job, incident)
+    # Moving takes a node to move to. Although it is free, it is offered only while the budget would allow a restart.
+    if move is None or not find_replacements(job) or not decide_by_budget(job, attempt, verdict.fault, "").restart:
+        return None
+    reason = f"the same failure twice on {move.node}: moving its ranks to another node"
+    steps = steps_to_synchronize(job, verdict.failure)
+    return Decision(restart=True, reason=reason, exclude=(move.node,), move=move, sync_steps=steps)
