@@ -5,7 +5,7 @@ from typing import Final
 
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.decisions.job.commands import GUARD_S
+from zrun.decisions.job.stop import GUARD_S
 from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING
 
 NOTICE_S: Final = 3.0

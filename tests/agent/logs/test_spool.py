@@ -9,10 +9,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from zrun.agent.logs.converted import Alert, ConvertedBlock
 from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource, parse_line
-from zrun.agent.logs.splitter import Alert, ConvertedBlock, LineSplitter
+from zrun.agent.logs.splitter import LineSplitter
 from zrun.agent.logs.spool import LONGEST_LINE, Spool
 from zrun.agent.logs.writer import LogFile
 from zrun.core.strings.formatting import format_timestamp

@@ -6,7 +6,7 @@ from tests.decisions.playbook import JOB, After, Playbook, gives, heard, silent,
 
 from zrun.cli.output.attempt_text import format_steps
 from zrun.cli.output.incident_text import headline
-from zrun.cli.output.verdict import describe_lost_work
+from zrun.cli.output.verdict_warnings import describe_lost_work
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.actions import SendDesiredState, StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted, Submitted

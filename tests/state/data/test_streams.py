@@ -15,7 +15,8 @@ from torch.utils.data import Dataset, get_worker_info
 
 from zrun.core.errors import UsageError
 from zrun.formats.batches.index import BatchIndex, DataFacts
-from zrun.state.data.loader import Loader, Share
+from zrun.state.data.loader import Loader
+from zrun.state.data.shares import Share
 
 
 class Stream:

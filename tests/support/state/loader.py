@@ -5,7 +5,8 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from zrun.state.data.loader import Loader, Share
+from zrun.state.data.loader import Loader
+from zrun.state.data.shares import Share
 
 
 class Numbers(Dataset[int]):

@@ -10,7 +10,7 @@ does what is due, so lost or duplicated orders are harmless. Restart budgets and
 
 SETUP is skipped unless the job has setup commands to run, and a failure or an order to stop can cut the way short.
 `state.record` holds what belongs to the current attempt. An `Ending` says how to stop its ranks: by a save, SIGTERM or
-SIGKILL. To *collect* is to write an incident's diagnostics, such as stacks, which needs the ranks alive.
+SIGKILL.
 """
 
 from dataclasses import asdict
@@ -59,88 +59,7 @@ class NodeMachine:
         state.out = []
         return actions
 
-    def deadline(self) -> float | None:
-        """Return the earliest time at which something falls due. The agent then sends the event TimeUp.
-
-        Each time must be computed exactly as in the check that acts on it, or TimeUp could come with nothing to do.
-        """
-        state = self.state
-        record = self.state.record
-        # A rank that has exited before the others, or is still unwinding an exception, counts as failed after a while.
-        due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
-        if state.collecting:
-            due.append(state.collect_until)
-        elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
-            # Before SIGTERM, the next deadline is the end of the stop's current stage. After SIGTERM, it is the kill.
-            due.append(record.ending_until if record.termed_at is None else record.kill_at)
-        if record.setup_until is not None and state.doing == Doing.SETUP:
-            due.append(record.setup_until)
-        if record.lost_launch is not None:
-            # A launch that could not reach the rendezvous store fails then, unless a new port arrives.
-            due.append(record.lost_until)
-
-        waits = (
-            finish.linger_at(state),  # for processes that outlive their script
-            finish.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
-            fault_snapshot.snapshot_deadline(state),
-            abort.abort_deadline(state),
-            record.write_until,  # for the write of a snapshot to disk
-        )
-        due += [at for at in waits if at is not None]
-        return min(due) if due else None
-
-    def _drive(self) -> None:
-        """Do what is due. Every `drive_` function looks at the state, and does nothing unless its turn has come."""
-        state = self.state
-        self._drive_collect()
-        self._drive_outcome()
-        self._drive_ending()
-
-        stop.drive_save(state)  # carries out a requested save
-        exit_summary.drive_last_lines(state)  # says how each rank has exited
-        background.drive_standbys(state)
-        self._drive_begin()
-        if state.doing == Doing.IDLE:
-            snapshots.drive_persist(state)  # writes the snapshot to disk, on request or if it is at risk
-
-    def _drive_outcome(self) -> None:
-        """Move the attempt to RUNNING, FAILED or FINISHED, by what its processes have done."""
-        state = self.state
-        start.drive_lost(state)  # fails a launch that cannot reach the rendezvous store
-        finish.drive_groups(state)  # judges ranks that the script has started itself, as with mp.spawn
-        finish.drive_phase(state)  # RUNNING once all ranks have started, or FAILED if one has failed
-        finish.drive_end_of_ranks(state)  # FINISHED once all have exited, and their leftovers are killed
-
-    def _drive_ending(self) -> None:
-        """End the ranks if that is wanted, once they have done what they are still needed for.
-
-        After a crash, the coordinator orders a kill. The other ranks may first give their stacks, finish a snapshot and
-        abort their communicators. The shim is then told to kill them, and its CleanupFinished leads to IDLE.
-        """
-        state = self.state
-        ending = stop.wanted_ending(state)
-        fault_snapshot.drive_snapshot(state, ending)
-        abort.drive_abort(state, ending)
-        background.drive_hurry(state, ending)  # after a fault, the standbys may import at full speed
-
-        if ending is not None and ending.how == End.KILL and state.collecting and not state.collect_shortened:
-            state.collect_shortened = True
-            state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
-        # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
-        if ending is not None and (state.leave or state.record.cut_off or not self._delays_ending(ending)):
-            stop.drive_ending(state, ending)
-
-    def _delays_ending(self, ending: Ending) -> bool:
-        """Whether the ranks must live on for diagnostics, a snapshot, the abort of communicators or their cleanup."""
-        state = self.state
-        return (
-            bool(state.collecting)
-            or fault_snapshot.is_pending(state)
-            or abort.abort_deadline(state) is not None
-            or finish.cleanup_deadline(state, ending) is not None
-        )
-
-    # -- events ----------------------------------------------------------------------------------------------------
+    # First pass: record the event
 
     def _apply(self, event: e.NodeEvent) -> None:
         state = self.state
@@ -208,11 +127,11 @@ class NodeMachine:
                 state.record.member_exited(event.exit, state.now)
 
             case e.Signalled(ranks, unix):
-                self._signalled(ranks, unix)
+                self._mark_signalled(ranks, unix)
             case e.TorchrunExited():
                 start.torchrun_exited(state, event)
             case e.CollectEnded():
-                self._collect_ended(event)
+                _collect_ended(state, event)
             case e.CleanupFinished(left, removed):
                 state.record_cleanup(left, removed)
                 self._cleanup_finished()
@@ -243,20 +162,6 @@ class NodeMachine:
             case _:
                 assert_never(event)
 
-    def _launch_refused(self, failure: Failure) -> None:
-        state = self.state
-        record = self.state.record
-        # Either the shim or torchrun could not be started. Clear both flags that say that one was requested.
-        state.shim_requested = False
-        record.torchrun = False
-        if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
-            state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
-        else:
-            record.node_failure = failure
-        if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
-            state.record_cleanup([failure.message or "the shim cannot be started"], [])
-            self._cleanup_finished()
-
     def _order_received(self, order: JobOrder) -> None:
         self.state.order = order
         if order.run is None:
@@ -264,65 +169,6 @@ class NodeMachine:
             self.state.seen = max(self.state.seen, order.attempt)
         elif order.run.attempt == self.state.record.attempt and order.run != self.state.record.plan:
             start.plan_changed(self.state, order.run)
-
-    def _shim_lost(self, event: e.ShimLost) -> None:
-        """End the attempt and start another shim to clean up its processes."""
-        state = self.state
-        orphans = [worker.rank for worker in state.record.living] if state.shim_ready else []
-        state.shim_ready = state.shim_requested = False
-        self._shim_deaths += 1
-        background.forget(state)
-        snapshots.forget_snapshots(state)
-        if state.doing == Doing.IDLE:
-            return
-
-        if not finish.all_succeeded(state):
-            if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
-                # The ranks' coming exits are consequences of the shim's death, so treat them as ended by zrun.
-                self._signalled([worker.rank for worker in state.record.living], event.unix)
-                cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
-                state.record.node_failure = Failure(
-                    rank=-1,  # the node itself
-                    node=state.node,
-                    kind=FailureKind.NODE,
-                    at=event.unix,
-                    code=ErrorCode.SHIM_DIED.value,
-                    message=f"the shim on {state.node} died{cause}",
-                    last_lines=list(event.last_lines),
-                )
-            stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
-
-        if self._shim_deaths < MAX_SHIM_DEATHS:
-            # The ranks are frozen and not killed yet, because the cleanup reads which shared memory they have mapped.
-            if orphans:
-                state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
-            self._request_cleanup("cleaning up after a shim that died")
-        else:
-            state.record_cleanup(["the shim keeps crashing, so the job's processes could not be cleaned up"], [])
-            self._cleanup_finished()
-
-    def _request_cleanup(self, why: str) -> None:
-        """Start a shim to clean up. The node is not idle until then, because job processes may still be alive."""
-        state = self.state
-        if state.doing == Doing.IDLE:
-            state.transition(Doing.STOPPING)
-        state.record.killing = state.shim_requested = True
-        state.out.append(EnsureShim(why))
-
-    def _agent_stalled(self, stood_s: float, unix: float) -> None:
-        """Record a node failure. Any later rank errors and exits are consequences of it."""
-        state = self.state
-        record = self.state.record
-        self._signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
-        if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
-            record.torchrun = False
-            record.node_failure = Failure(
-                rank=-1,
-                node=state.node,
-                kind=FailureKind.NODE,
-                at=unix,
-                message=f"the agent on {state.node} was unresponsive for {stood_s:g} s, so its shim killed the workers",
-            )
 
     def _heartbeats_read(self, heartbeats: dict[int, HeartbeatState]) -> None:
         state = self.state
@@ -336,30 +182,129 @@ class NodeMachine:
             if Flag.TERM_SEEN in heartbeat.flags and worker.signalled_unix is None and record.termed_at is None:
                 state.term_seen = True
 
-    def _signalled(self, ranks: list[int], unix: float) -> None:
+    def _mark_signalled(self, ranks: list[int], unix: float) -> None:
         """Record when zrun first signalled these ranks. What happens to them afterwards is not a cause of failure."""
         record = self.state.record
         for worker in (*map(record.worker, ranks), *record.living_children):  # a signal for the script reaches them
             if worker.signalled_unix is None:
                 worker.signalled_unix = unix
 
-    def _collect_ended(self, event: e.CollectEnded) -> None:
-        """Store what each rank's stack has shown, and mark the collection as done."""
+    # Second pass: do what is due
+
+    def _drive(self) -> None:
+        """Do what is due. Every `drive_` function looks at the state, and does nothing unless its turn has come."""
         state = self.state
-        incident = event.incident
-        for rank, worker in state.record.ranks.items():
-            worker.where = event.places.get(rank, worker.where)
-            worker.loader_where = event.loader_places.get(rank)
-            worker.in_save = rank in event.saving
-            if rank in event.places:
-                worker.call = event.calls.get(rank)
-                worker.working = rank in event.working
-        # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
-        if incident == 0:
-            state.record.linger_dump_done = True
-        elif incident == state.collecting:
-            state.collected = incident
-            state.collecting = 0
+        _drive_collect(state)  # takes the ranks' stacks for an incident
+        self._drive_outcome()
+        self._drive_ending()
+
+        stop.drive_save(state)  # carries out a requested save
+        exit_summary.drive_last_lines(state)  # says how each rank has exited
+        background.drive_standbys(state)
+        self._drive_begin()
+        if state.doing == Doing.IDLE:
+            snapshots.drive_persist(state)  # writes the snapshot to disk, on request or if it is at risk
+
+    def _drive_outcome(self) -> None:
+        """Move the attempt to RUNNING, FAILED or FINISHED, by what its processes have done."""
+        state = self.state
+        start.drive_lost(state)  # fails a launch that cannot reach the rendezvous store
+        finish.drive_groups(state)  # judges ranks that the script has started itself, as with mp.spawn
+        finish.drive_phase(state)  # RUNNING once all ranks have started, or FAILED if one has failed
+        finish.drive_end_of_ranks(state)  # FINISHED once all have exited, and their leftovers are killed
+
+    def _drive_ending(self) -> None:
+        """End the ranks if that is wanted, once they have done what they are still needed for.
+
+        After a crash, the coordinator orders a kill. The other ranks may first give their stacks, finish a snapshot and
+        abort their communicators. The shim is then told to kill them, and its CleanupFinished leads to IDLE.
+        """
+        state = self.state
+        ending = stop.wanted_ending(state)
+        fault_snapshot.drive_snapshot(state, ending)
+        abort.drive_abort(state, ending)
+        background.drive_hurry(state, ending)  # after a fault, the standbys may import at full speed
+        if ending is None:
+            return
+
+        if ending.how == End.KILL:
+            _shorten_collection(state)
+        # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
+        if state.leave or state.record.cut_off or not self._delays_ending(ending):
+            stop.drive_ending(state, ending)
+
+    def _delays_ending(self, ending: Ending) -> bool:
+        """Whether the ranks must live on for diagnostics, a snapshot, the abort of communicators or their cleanup."""
+        state = self.state
+        return (
+            bool(state.collecting)
+            or fault_snapshot.is_pending(state)
+            or abort.abort_deadline(state) is not None
+            or finish.cleanup_deadline(state, ending) is not None
+        )
+
+    def _drive_begin(self) -> None:
+        """Have an idle node release the job, begin an attempt or serve as a spare. Then advance any start."""
+        state = self.state
+        order = self.state.order
+        if state.doing == Doing.IDLE and order is not None and not state.leave:
+            if order.release:
+                if not state.released:
+                    state.released = True
+                    snapshots.drive_disposal(state, order)
+                    state.out.append(Release(order.why or "the job is over"))
+            elif order.run is not None:
+                if order.run.attempt > state.seen:
+                    self._shim_deaths = 0
+                    snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
+                    start.begin(state, order.run)
+            elif order.ending is None and not order.persist and self._shim_deaths < MAX_SHIM_DEATHS:
+                background.drive_spare(state, order)
+        if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
+            start.drive_start(state)
+
+    def deadline(self) -> float | None:
+        """Return the earliest time at which something falls due. The agent then sends the event TimeUp.
+
+        Each time must be computed exactly as in the check that acts on it, or TimeUp could come with nothing to do.
+        """
+        state = self.state
+        record = self.state.record
+        # A rank that has exited before the others, or is still unwinding an exception, counts as failed after a while.
+        due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
+        if state.collecting:
+            due.append(state.collect_until)
+        elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
+            # Before SIGTERM, the next deadline is the end of the stop's current stage. After SIGTERM, it is the kill.
+            due.append(record.ending_until if record.termed_at is None else record.kill_at)
+        if record.setup_until is not None and state.doing == Doing.SETUP:
+            due.append(record.setup_until)
+        if record.lost_launch is not None:
+            # A launch that could not reach the rendezvous store fails then, unless a new port arrives.
+            due.append(record.lost_until)
+
+        waits = (
+            finish.linger_at(state),  # for processes that outlive their script
+            finish.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
+            fault_snapshot.snapshot_deadline(state),
+            abort.abort_deadline(state),
+            record.write_until,  # for the write of a snapshot to disk
+        )
+        due += [at for at in waits if at is not None]
+        return min(due) if due else None
+
+    # Cleanup, and failures of the shim or the agent
+    #
+    # A *cleanup* is the shim's killing of all the job's processes. `record.killing` is set until it has finished.
+    # A new shim begins with a cleanup, so starting one also clears away what a dead shim or agent has left.
+
+    def _request_cleanup(self, why: str) -> None:
+        """Start a shim to clean up. The node is not idle until then, because job processes may still be alive."""
+        state = self.state
+        if state.doing == Doing.IDLE:
+            state.transition(Doing.STOPPING)
+        state.record.killing = state.shim_requested = True
+        state.out.append(EnsureShim(why))
 
     def _cleanup_finished(self) -> None:
         """Record that the job's processes are gone. That completes a stop, or clears the way for a relaunch."""
@@ -384,36 +329,114 @@ class NodeMachine:
             # The ranks were killed only because they had an outdated port for the store.
             start.reset_for_relaunch(state)
 
-    # -- due actions -----------------------------------------------------------------------------------------------
-
-    def _drive_collect(self) -> None:
-        """Give up a collection that is out of time, and begin one for a newer incident that the order names."""
+    def _shim_lost(self, event: e.ShimLost) -> None:
+        """End the attempt and start another shim to clean up its processes."""
         state = self.state
-        if state.collecting and state.now >= state.collect_until:
-            self._collect_ended(e.CollectEnded(state.collecting))
-        incident = state.order.collect if state.order else 0
-        if incident > max(state.collected, state.collecting):
-            state.collecting = incident
-            state.collect_shortened = False
-            state.collect_until = state.now + COLLECT_LIMIT_S
-            state.out.append(Collect(incident, f"evidence for incident {incident}"))
+        orphans = [worker.rank for worker in state.record.living] if state.shim_ready else []
+        state.shim_ready = state.shim_requested = False
+        self._shim_deaths += 1
+        background.forget(state)
+        snapshots.forget_snapshots(state)
+        if state.doing == Doing.IDLE:
+            return
 
-    def _drive_begin(self) -> None:
-        """Have an idle node release the job, begin an attempt or serve as a spare. Then advance any start."""
+        if not finish.all_succeeded(state):
+            if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+                self._blame_shim(event)
+            stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
+
+        if self._shim_deaths < MAX_SHIM_DEATHS:
+            # The ranks are frozen and not killed yet, because the cleanup reads which shared memory they have mapped.
+            if orphans:
+                state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
+            self._request_cleanup("cleaning up after a shim that died")
+        else:
+            state.record_cleanup(["the shim keeps crashing, so the job's processes could not be cleaned up"], [])
+            self._cleanup_finished()
+
+    def _blame_shim(self, event: e.ShimLost) -> None:
+        """Record the shim's death as the attempt's failure, and the ranks' coming exits as its consequences."""
         state = self.state
-        order = self.state.order
-        if state.doing == Doing.IDLE and order is not None and not state.leave:
-            if order.release:
-                if not state.released:
-                    state.released = True
-                    snapshots.drive_disposal(state, order)
-                    state.out.append(Release(order.why or "the job is over"))
-            elif order.run is not None:
-                if order.run.attempt > state.seen:
-                    self._shim_deaths = 0
-                    snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
-                    start.begin(state, order.run)
-            elif order.ending is None and not order.persist and self._shim_deaths < MAX_SHIM_DEATHS:
-                background.drive_spare(state, order)
-        if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
-            start.drive_start(state)
+        self._mark_signalled([worker.rank for worker in state.record.living], event.unix)
+        cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
+        state.record.node_failure = Failure(
+            rank=-1,  # the node itself
+            node=state.node,
+            kind=FailureKind.NODE,
+            at=event.unix,
+            code=ErrorCode.SHIM_DIED.value,
+            message=f"the shim on {state.node} died{cause}",
+            last_lines=list(event.last_lines),
+        )
+
+    def _agent_stalled(self, stood_s: float, unix: float) -> None:
+        """Record a node failure. Any later rank errors and exits are consequences of it."""
+        state = self.state
+        record = self.state.record
+        self._mark_signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
+        if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+            record.torchrun = False
+            record.node_failure = Failure(
+                rank=-1,
+                node=state.node,
+                kind=FailureKind.NODE,
+                at=unix,
+                message=f"the agent on {state.node} was unresponsive for {stood_s:g} s, so its shim killed the workers",
+            )
+
+    def _launch_refused(self, failure: Failure) -> None:
+        state = self.state
+        record = self.state.record
+        # Either the shim or torchrun could not be started. Clear both flags that say that one was requested.
+        state.shim_requested = False
+        record.torchrun = False
+        if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
+            state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
+        else:
+            record.node_failure = failure
+        if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
+            state.record_cleanup([failure.message or "the shim cannot be started"], [])
+            self._cleanup_finished()
+
+
+# Collecting diagnostics
+#
+# The coordinator's order names an incident, for which the agent then takes the ranks' stacks while they still live.
+# `state.collecting` is the number of that incident, or 0, and `state.collected` that of the last finished one.
+
+
+def _drive_collect(state: NodeState) -> None:
+    """Give up a collection that is out of time, and begin one for a newer incident that the order names."""
+    if state.collecting and state.now >= state.collect_until:
+        _collect_ended(state, e.CollectEnded(state.collecting))
+    incident = state.order.collect if state.order else 0
+    if incident > max(state.collected, state.collecting):
+        state.collecting = incident
+        state.collect_shortened = False
+        state.collect_until = state.now + COLLECT_LIMIT_S
+        state.out.append(Collect(incident, f"evidence for incident {incident}"))
+
+
+def _shorten_collection(state: NodeState) -> None:
+    """Leave a running collection only a moment, because the ranks' kill is waiting for it."""
+    if state.collecting and not state.collect_shortened:
+        state.collect_shortened = True
+        state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
+
+
+def _collect_ended(state: NodeState, event: e.CollectEnded) -> None:
+    """Store what each rank's stack has shown, and mark the collection as done."""
+    incident = event.incident
+    for rank, worker in state.record.ranks.items():
+        worker.where = event.places.get(rank, worker.where)
+        worker.loader_where = event.loader_places.get(rank)
+        worker.in_save = rank in event.saving
+        if rank in event.places:
+            worker.call = event.calls.get(rank)
+            worker.working = rank in event.working
+    # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
+    if incident == 0:
+        state.record.linger_dump_done = True
+    elif incident == state.collecting:
+        state.collected = incident
+        state.collecting = 0

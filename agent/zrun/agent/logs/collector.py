@@ -18,11 +18,11 @@ from typing import Final, TypeVar
 
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.batch_records import BatchRecords
+from zrun.agent.logs.converted import LAST_LINES, ConvertedBlock
 from zrun.agent.logs.deferred import DeferredLog
 from zrun.agent.logs.metrics import MetricLog
 from zrun.agent.logs.offsets import OffsetFile
 from zrun.agent.logs.parse import LogSource
-from zrun.agent.logs.splitter import LAST_LINES, ConvertedBlock
 from zrun.agent.logs.spool import Spool
 from zrun.agent.logs.writer import SMALLEST_CAP, LogFile
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors

@@ -1,97 +1,35 @@
-"""Splits a rank's raw output into redacted JSON lines, taking step, batch and time from the embedded markers.
+"""Turns a rank's raw output into redacted JSON lines, each with its step, batch and time.
 
-The agent may read output long after it was printed. So the output carries *markers*, delimited by the byte 0x1e, which
-say to which step the following lines belong (formats/logs/marks.py). Plain text between them is encoded in bulk where
-possible, and the rest line by line.
+The agent may read output long after it was printed. So the output carries *markers*, which say to which step the
+following lines belong (formats/logs/marks.py).
 
-spool.py passes each *block* that it has read to `LineSplitter.convert`, which divides it into *stretches*:
-
-    stretch                            converted by
-    complete lines without a marker    _convert_lines, in chunks of about PIECE bytes
-    a line with a marker               _convert_line, which also takes over the marker's step and batch
-    an unfinished or overlong line     _convert_line, which keeps only the start of an overlong one
+spool.py passes each block that it has read to `LineSplitter.convert`. Most lines have no marker, and are encoded many
+at a time, which is faster. A line with a marker or without an end is converted by itself.
 """
 
 import json
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Final
 
-from zrun.agent.logs.encode import EncodedChunk, LineEncoder
+from zrun.agent.logs.converted import Alert, ConvertedBlock
+from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.parse import ALERT_LEVELS, LogSource, ParsedLine, parse_line
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.text import encodable
 from zrun.formats.logs.marks import Mark, mark_at, split_at_messages, strip_marks
 
-LAST_LINES: Final = 50
-MAX_ALERT_LINES: Final = 100
-"""Lines per level and chunk that are retained for forwarding. The rest are only counted."""
-PIECE: Final = 24_000
-"""Chunk size in bytes. The output then fits in the CPU cache, which halves the cost."""
-SMALL_PIECE: Final = 4096
-"""A chunk that cannot be encoded in bulk is retried in pieces of this size, so that little of it goes line by line."""
+_MARKER_BYTE: Final = b"\x1e"
+"""Delimits a marker."""
+_CHUNK_BYTES: Final = 24_000
+"""About this much is encoded at once. The output then fits in the CPU cache, which halves the cost."""
+_SMALL_CHUNK_BYTES: Final = 4096
+"""A chunk that cannot be encoded in bulk is retried in chunks of this size, so that little of it goes line by line."""
 _CLOCK_SET_BACK_S: Final = 5.0
 """Timestamps never decrease, unless the system's clock has been set back by at least this much."""
 _CUT_BEGIN: Final = " [zrun: line cut here"
 _CUT_NOTE: Final = _CUT_BEGIN.encode() + b", after %d bytes]"
-
-
-@dataclass(frozen=True, slots=True)
-class Alert:
-    """Lines of one level, warning or above."""
-
-    at: float
-    """Unix time."""
-    level: str
-    texts: list[str]
-    """The messages, up to MAX_ALERT_LINES of them. `count` includes the rest."""
-    count: int
-
-
-@dataclass(slots=True)
-class ConvertedBlock:
-    """The result of converting a block of output."""
-
-    parts: list[bytes] = field(default_factory=list)
-    """Each part holds complete JSON lines."""
-    alerts: list[Alert] = field(default_factory=list)
-    texts: list[str | list[str]] = field(default_factory=list)
-    """All messages. A chunk adds one string of newline-terminated lines, and a single line adds a list."""
-    newest: float = 0.0
-    """The Unix time of the latest line."""
-
-    def last_texts(self) -> list[str]:
-        """Return the last messages, oldest first."""
-        last: list[str] = []
-        for text in reversed(self.texts):
-            if isinstance(text, list):
-                last = text[-LAST_LINES:] + last
-            else:
-                # Split off only as many lines as are needed, and drop the empty string after the final newline.
-                lines = text.rsplit("\n", LAST_LINES + 1)[:-1]
-                last = lines + last
-            if len(last) >= LAST_LINES:
-                break
-        return last[-LAST_LINES:]
-
-    def take(self, chunk: EncodedChunk) -> None:
-        """Append a chunk, and note its warnings and errors. `chunk.levels` is one level for all lines, or a list."""
-        self.parts.append(chunk.lines)
-        self.texts.append(chunk.text)
-        if isinstance(chunk.levels, str) and chunk.levels not in ALERT_LEVELS:
-            return
-
-        if isinstance(chunk.levels, str):
-            count = chunk.text.count("\n")
-            texts = chunk.text.split("\n", MAX_ALERT_LINES)
-            self.alerts.append(Alert(self.newest, chunk.levels, texts[: min(count, MAX_ALERT_LINES)], count))
-            return
-
-        texts = chunk.text[:-1].split("\n")
-        for level in sorted(ALERT_LEVELS.intersection(chunk.levels)):
-            alert_texts = [text for text, line_level in zip(texts, chunk.levels, strict=True) if line_level == level]
-            self.alerts.append(Alert(self.newest, level, alert_texts[:MAX_ALERT_LINES], len(alert_texts)))
 
 
 class LineSplitter:
@@ -131,41 +69,16 @@ class LineSplitter:
         for begin, end, printed_by in self._stretches(data):
             block.newest = max(block.newest, min(at, printed_by))
             stretch = data[begin:end] if end - begin < len(data) else data
-            is_single_line = self.cutting or b"\x1e" in stretch or not stretch.endswith(b"\n")
-            if is_single_line:
-                # A message of zrun may begin in the middle of the script's line, and gets a line of its own.
-                *interrupted, last = split_at_messages(stretch)
-                for line in filter(None, interrupted):
-                    self._convert_line(line + b"\n", redactor, block, whole=True)
-                self._convert_line(last, redactor, block, whole=whole)
-            else:
+            is_single_line = self.cutting or _MARKER_BYTE in stretch or not stretch.endswith(b"\n")
+            if not is_single_line:
                 self._convert_lines(stretch, redactor, block)
-        return block
+                continue
 
-    def bar(self, data: bytes, at: float, redactor: Redactor, *, newest: float = 0.0) -> ConvertedBlock:
-        """Convert only the latest update of a progress bar. `data` ends with a carriage return and has no newline."""
-        block = _start_block(newest, at)
-        block.newest = max(block.newest, at)
-
-        text, marks = strip_marks(data)
-        last_update = text.rstrip(b"\r").rpartition(b"\r")[2]
-        if last_update and not self.cutting:
-            # The update gets the step of the markers before it. Later markers apply only to what follows.
-            _, earlier_marks = strip_marks(data[: data.rfind(last_update) + 1])
-            self.follow_marks(earlier_marks)
-            self._add(last_update, redactor, block, partial=True)
-        self.follow_marks(marks)
-        self.cutting = False
-        return block
-
-    def encode_message(self, text: str, level: str, at: float, redactor: Redactor, newest: float) -> ConvertedBlock:
-        """Encode a message from zrun for the rank's log."""
-        block = ConvertedBlock(newest=max(newest, at))
-        block.parts.append(
-            self._zrun_encoder.encode_line(
-                ParsedLine(level, encodable(redactor.text(text))), block.newest, self.step, self.batch
-            )
-        )
+            # A message of zrun may begin in the middle of the script's line, and gets a line of its own.
+            *interrupted, last = split_at_messages(stretch)
+            for line in filter(None, interrupted):
+                self._convert_line(line + b"\n", redactor, block, whole=True)
+            self._convert_line(last, redactor, block, whole=whole)
         return block
 
     def _stretches(self, data: bytes) -> Iterator[tuple[int, int, float]]:
@@ -184,7 +97,7 @@ class LineSplitter:
             offset = data.find(b"\n") + 1 or len(data)
             yield 0, offset, math.inf
         while offset < len(data):
-            mark_start = data.find(b"\x1e", offset)
+            mark_start = data.find(_MARKER_BYTE, offset)
             if mark_start < 0:
                 yield offset, len(data), math.inf
                 return
@@ -197,19 +110,21 @@ class LineSplitter:
             offset = data.find(b"\n", mark_start) + 1 or len(data)
             yield line_start, offset, printed_by
 
-    def _convert_lines(self, data: bytes, redactor: Redactor, block: ConvertedBlock, size: int = PIECE) -> None:
+    # Many lines at a time
+
+    def _convert_lines(self, data: bytes, redactor: Redactor, block: ConvertedBlock, size: int = _CHUNK_BYTES) -> None:
         """Convert complete lines without markers."""
         begin = 0
         while begin < len(data):
             end = data.find(b"\n", min(begin + size, len(data) - 1)) + 1
-            piece = data[begin:end]
+            chunk = data[begin:end]
             begin = end
-            if self._try_bulk(piece, redactor, block):
+            if self._try_bulk(chunk, redactor, block):
                 continue
-            if size > SMALL_PIECE:
-                self._convert_lines(piece, redactor, block, SMALL_PIECE)
+            if size > _SMALL_CHUNK_BYTES:
+                self._convert_lines(chunk, redactor, block, _SMALL_CHUNK_BYTES)
                 continue
-            for line in piece.split(b"\n")[:-1]:
+            for line in chunk.split(b"\n")[:-1]:
                 self._add(line, redactor, block)
 
     def _try_bulk(self, data: bytes, redactor: Redactor, block: ConvertedBlock) -> bool:
@@ -217,6 +132,8 @@ class LineSplitter:
         if chunk is not None:
             block.take(chunk)
         return chunk is not None
+
+    # One line at a time
 
     def _convert_line(self, data: bytes, redactor: Redactor, block: ConvertedBlock, *, whole: bool) -> None:
         """Convert one line, which may contain markers.
@@ -227,7 +144,7 @@ class LineSplitter:
         line = data[:-1] if has_newline else data
         text, marks = strip_marks(line)
         # A marker at the start applies to this line. One further on applies only to the following lines.
-        if line.startswith(b"\x1e"):
+        if line.startswith(_MARKER_BYTE):
             self.follow_marks(marks)
 
         is_overlong = not whole and not has_newline
@@ -258,6 +175,34 @@ class LineSplitter:
         block.texts.append([parsed.msg])
         if parsed.level in ALERT_LEVELS:
             block.alerts.append(Alert(block.newest, parsed.level, [parsed.msg], 1))
+
+    # Progress bars, and the agent's own messages
+
+    def bar(self, data: bytes, at: float, redactor: Redactor, *, newest: float = 0.0) -> ConvertedBlock:
+        """Convert only the latest update of a progress bar. `data` ends with a carriage return and has no newline."""
+        block = _start_block(newest, at)
+        block.newest = max(block.newest, at)
+
+        text, marks = strip_marks(data)
+        last_update = text.rstrip(b"\r").rpartition(b"\r")[2]
+        if last_update and not self.cutting:
+            # The update gets the step of the markers before it. Later markers apply only to what follows.
+            _, earlier_marks = strip_marks(data[: data.rfind(last_update) + 1])
+            self.follow_marks(earlier_marks)
+            self._add(last_update, redactor, block, partial=True)
+        self.follow_marks(marks)
+        self.cutting = False
+        return block
+
+    def encode_message(self, text: str, level: str, at: float, redactor: Redactor, newest: float) -> ConvertedBlock:
+        """Encode a message from zrun for the rank's log."""
+        block = ConvertedBlock(newest=max(newest, at))
+        block.parts.append(
+            self._zrun_encoder.encode_line(
+                ParsedLine(level, encodable(redactor.text(text))), block.newest, self.step, self.batch
+            )
+        )
+        return block
 
 
 def _start_block(previous_line_at: float, now: float) -> ConvertedBlock:

@@ -16,10 +16,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.logs.converted import ConvertedBlock
 from zrun.agent.logs.deferred import DeferredLog
 from zrun.agent.logs.offsets import OffsetFile, Position
 from zrun.agent.logs.parse import LogSource
-from zrun.agent.logs.splitter import ConvertedBlock, LineSplitter
+from zrun.agent.logs.splitter import LineSplitter
 from zrun.agent.logs.writer import LogFile
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.marks import partial_marker_length, strip_marks

@@ -14,19 +14,18 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.restart.resume.model_changes import NOT_RESTORED
-from zrun.state.attributes import edits, hook_counts
-from zrun.state.attributes.attributes import MAX_VALUES, Attributes, AttributeSurvey
+from zrun.state.attributes import edits
+from zrun.state.attributes.attributes import Attributes, AttributeSurvey
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.fingerprints import is_stateful
+from zrun.state.attributes.hook_check import HookCheck
 from zrun.state.attributes.loaded_attributes import LoadedAttributes
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.attributes.records import Serializer
 from zrun.state.attributes.restoration import Restoration
 from zrun.state.attributes.saver import AttributeSaver, SaveRule
+from zrun.state.attributes.summary import write_summary
 from zrun.state.attributes.unsavable import Unsavable
-from zrun.state.audit import attribute_record
-from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects.digests import is_dense
 from zrun.watch.objects.shards import is_sharded
 from zrun.watch.rank.context import current_rank
@@ -35,12 +34,6 @@ __all__ = ["AttributeState", "LoadedAttributes"]
 
 _SMALL_BYTES: Final = 16 << 20
 """Smaller tensors are saved even if they never change, because the script may not have seeded them."""
-_HOOKS: Final = "hooks"
-"""The state's key for the counts of torch's hooks, such as forward hooks. Unlike an attribute's path, it has no dot."""
-_HOOKS_HINT: Final = (
-    "Register hooks when training begins. If a restored flag keeps the script from registering one again, exempt the "
-    "flag with --set checkpoint.transient=NAME; `zrun describe` lists the restored attributes."
-)
 
 
 class AttributeState:
@@ -78,19 +71,17 @@ class AttributeState:
 
         self._finder = finder
         self._loaded = loaded or LoadedAttributes()
-        self._source = MethodSource()
-        self._clocks = Clocks(self._source)
+        self._source = MethodSource()  # reads the code of the owners' methods
+        self._clocks = Clocks(self._source)  # recognizes attributes that hold a reading of a clock
         self._unsavable = Unsavable(finder, restores_state_dicts=restores_state_dicts)
         self._saver = AttributeSaver(finder, Serializer(finder, self._clocks), self._loaded, self._unsavable)
 
         self._has_begun_epoch = False
         self._has_stepped = False
         self._restoration: Restoration | None = None
-        self._saved_hook_counts: dict[str, int] | None = None
-        """How many of torch's hooks were registered at the save. None unless a restored state has these counts."""
-        self._resumed_hook_counts: dict[str, int] | None = None
-        """How many hooks were registered at the end of the restore."""
+        self._torch_hooks = HookCheck(finder)
 
+        # The first baseline is what the set-up has made. This rule picks the values to save even if they never change.
         def is_saved_unchanged(path: str, tensors: list[torch.Tensor]) -> bool:
             return _is_small(tensors) and not path.startswith(f"{data}.")
 
@@ -127,10 +118,7 @@ class AttributeState:
             return
         self._has_stepped = True
         self._write_summary()
-        if self._saved_hook_counts is not None and self._resumed_hook_counts is not None:
-            now = hook_counts.count_hooks(self._finder)
-            for difference in hook_counts.differences(self._saved_hook_counts, self._resumed_hook_counts, now):
-                current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
+        self._torch_hooks.first_step_ended()
 
     def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made, so that a resume notices an edit of the script."""
@@ -152,24 +140,13 @@ class AttributeState:
             self.unsavable_reason = self._unsavable.reason_to_give_up
         if self.unsavable_reason is not None and self._has_begun_epoch:
             raise CheckpointError(self.unsavable_reason)
-        hooks = hook_counts.count_hooks(self._finder)
-        return state | ({_HOOKS: hooks} if hooks else {})
+        return self._torch_hooks.add_counts(state)
 
     # Restoring
 
-    def zrun_copies_later(self, name: str) -> bool:
-        """Whether `apply` copies this saved tensor, so that it need not take up memory on the device until then."""
-        # A tensor's name includes the form of its record, as in `.../callback.ema/state/weight`. `apply` copies the
-        # forms "tensors" and "module". The form "state" goes to the object's own load_state_dict() instead.
-        form = re.search(r"/(state|tensors|module)(/|$)", name)
-        return form is not None and form[1] != "state"
-
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.restored = dict(state)
-        # A state has no counts if there were no hooks, or if it is from a release that did not count them. An outline
-        # in any record shows that its release did.
-        counted = _HOOKS in state or any("outline" in record for record in state.values())
-        self._saved_hook_counts = self.restored.pop(_HOOKS, {}) if counted else None
+        self._torch_hooks.take_counts(self.restored)
         self._restoration = Restoration(self._finder, self.restored, self._outlines, self._source, self._clocks)
 
     def apply(self, *, final: bool, quiet: bool = False) -> None:
@@ -184,46 +161,21 @@ class AttributeState:
         saver.paths_to_save |= restoration.apply(set_up=set_by_this_process, final=final)
         if final:
             self.restored = {}
-            self._resumed_hook_counts = hook_counts.count_hooks(self._finder)
+            self._torch_hooks.restore_ended()
             self._write_summary()
             restoration.report(quiet=quiet)
 
+    def zrun_copies_later(self, name: str) -> bool:
+        """Whether `apply` copies this saved tensor, so that it need not take up memory on the device until then."""
+        # A tensor's name includes the form of its record, as in `.../callback.ema/state/weight`. `apply` copies the
+        # forms "tensors" and "module". The form "state" goes to the object's own load_state_dict() instead.
+        form = re.search(r"/(state|tensors|module)(/|$)", name)
+        return form is not None and form[1] != "state"
+
     def _write_summary(self) -> None:
         """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
-        if current_rank().rank != 0:
-            return
-        survey = self._finder.find(self._saver.is_late)
-        unseen = {
-            path: f"only a sample of its {len(container)} items is examined"
-            for path, container in _sampled_containers(survey).items()
-        }
-        unseen |= {path: f"zrun sees only a part of a {type(value).__name__}" for path, value in survey.opaque.items()}
-
-        restoration = self._restoration
-        if restoration is None:
-            attribute_record.write([], {}, unseen)
-        else:
-            not_restored = restoration.left | restoration.problems
-            attribute_record.write(sorted(restoration.restored), not_restored, unseen)
-
-
-def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
-    """Return, by path, the containers that are so large that zrun looks for changes in only a sample of their items."""
-    # `survey.cut` has the values at which the walk has reached one of its limits.
-    values = survey.cut | {path: entry.value for path, entry in survey.attributes.items()}
-    return {
-        path: value
-        for path, value in values.items()
-        if isinstance(value, CONTAINERS) and _is_sampled(survey, path, value)
-    }
-
-
-def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
-    if path in survey.cut or len(container) > MAX_VALUES:
-        return True
-    # A smaller container is sampled only if it holds tensors or containers, judging by one item, and too many of them.
-    has_structure = any(isinstance(element, (torch.Tensor, *CONTAINERS)) for _, element in survey.sample(container, 1))
-    return has_structure and len(survey.sample(container, MAX_VALUES)) < len(container)
+        if current_rank().rank == 0:
+            write_summary(self._finder.find(self._saver.is_late), self._restoration)
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:

@@ -73,6 +73,8 @@ class PartitionedOptimizerState(OptimizerState):
         """Return the tensors that each group updates, whose state a load must restore."""
         return self._masters or super()._updated()
 
+    # The parameters' names
+
     def names(self) -> list[list[str]]:
         """Return the names of each group's original parameters."""
         return self._names_of(self._updated())
@@ -111,16 +113,7 @@ class PartitionedOptimizerState(OptimizerState):
     def _key(self, segment: Segment) -> str:
         return f"{self.name}/{self._name(segment.parameter)}"
 
-    def _unsplit_state_key(self, partition: Partition) -> str:
-        """Return the key for state that cannot be split by parameter, and so is bound to this rank's partition."""
-        return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
-
-    def _layout(self, partition: Partition) -> list[Any]:
-        """Describe what lies where in the partition, so that a load can tell whether it has the same one."""
-        return [
-            partition.tensor.numel(),
-            *([self._key(segment), segment.start, segment.length, segment.offset] for segment in partition.segments),
-        ]
+    # Saving and loading
 
     def _save_entry(self, parameter: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]) -> None:
         """Add `state`, which is `optimizer.state[parameter]`, to a save: tensors to `shards`, the rest to `values`."""
@@ -131,21 +124,14 @@ class PartitionedOptimizerState(OptimizerState):
         if not state or not parameter.numel():
             return
 
-        key = self._unsplit_state_key(partition)
-        tensors: dict[str, torch.Tensor] = {}
-        # `encode` returns JSON with a name in the place of each tensor, and adds the tensors to its third argument.
-        encoded = encode(dict(state), key, tensors)
-        # State that is neither scalar nor element-wise is saved whole, and the parameters get only a placeholder.
-        if any(tensor.dim() and tensor.shape != parameter.shape for tensor in tensors.values()):
-            values |= {key: encoded, f"layout/{key}": self._layout(partition)}
-            values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
-            shards += [Shard.whole(name, tensor.detach()) for name, tensor in tensors.items()]
+        if self._save_if_unsplittable(partition, parameter, state, shards, values):
             return
 
         # Each parameter gets an entry of its own, with its range of each element-wise tensor, and with all scalars.
         for segment in partition.segments:
             key = self._key(segment)
-            tensors = {}
+            tensors: dict[str, torch.Tensor] = {}
+            # `encode` returns JSON with a name in the place of each tensor, and adds the tensors to `tensors`.
             values[key] = encode(dict(state), key, tensors)
             for name, tensor in tensors.items():
                 shards += shards_of(name, tensor, segment) if tensor.dim() else [Shard.whole(name, tensor.detach())]
@@ -167,13 +153,7 @@ class PartitionedOptimizerState(OptimizerState):
         if not segments or not parameter.numel():
             return None
 
-        # The allocator creates the state's tensors. To choose their device, it needs the name under which the updated
-        # tensor was saved: that of the master weight if there is one, and otherwise the parameter's.
-        saved_name = self._name(segments[0].parameter)
-        if source.has(f"master/{saved_name}"):
-            saved_name = f"master/{saved_name}"
-        allocator = StateAllocator(source, (saved_name, parameter), group)
-
+        allocator = StateAllocator(source, (self._saved_name(loading, segments[0]), parameter), group)
         key = self._unsplit_state_key(partition)
         # State that was saved whole can be read back if the partition is laid out as before.
         if source.values.get(f"layout/{key}") == self._layout(partition):
@@ -184,44 +164,47 @@ class PartitionedOptimizerState(OptimizerState):
             require_portable(source, self._key(segment))
         return self._assemble_entry(allocator, parameter, segments, previous)
 
+    def _saved_name(self, loading: Loading, segment: Segment) -> str:
+        """Return the name of the saved master weight, or else of the parameter. It guides the choice of a device."""
+        name = self._name(segment.parameter)
+        return f"master/{name}" if loading.source.has(f"master/{name}") else name
+
     def _assemble_entry(
         self, allocator: StateAllocator, flat: torch.Tensor, segments: list[Segment], previous: Any
     ) -> Any:
-        """Build a partition's entry from those of its parameters, in the tensors of its `previous` entry if any."""
+        """Build a partition's entry from those of its parameters, in the tensors of its `previous` entry if any.
+
+        For a partition of `a` and `b`, the result is:
+
+            {"step": the step of `a`, "exp_avg": a flat tensor, filled from `a/exp_avg` and `b/exp_avg`}
+        """
         source = allocator.source
-        # All parameters' entries have the same structure, such as {"step": ..., "exp_avg": ...}. So one of them is
-        # decoded as a template, and `read` supplies a tensor for each name in it. Avoid a scalar parameter for that,
-        # because its `exp_avg` and its `step` have the same shape.
+        # All parameters' entries have the same structure, so one of them serves as the template. Avoid a scalar
+        # parameter for that, because its `exp_avg` and its `step` have the same shape.
         template = max(segments, key=lambda segment: len(segment.shape))
 
         live_tensors: dict[str, torch.Tensor] = {}
         encode(dict(previous or {}), self._key(template), live_tensors)  # only to fill `live_tensors`
 
-        # A *field* is a place in an entry. These two lead from the template's `optimizer/model/a/exp_avg` to the
-        # field of `exp_avg`, and from there to another segment's `optimizer/model/b/exp_avg`.
-        names_by_field = {segment: _tensor_names(source.values[self._key(segment)]) for segment in segments}
-        field_of = {name: field for field, name in names_by_field[template].items()}
+        saved_entries = {segment: source.values[self._key(segment)] for segment in segments}
 
         def read(name: str) -> torch.Tensor:
             """Given the name of the template's `exp_avg`, return the `exp_avg` of the whole partition."""
             target = live_tensors.get(name)
-            # Scalar state, such as `step`, is the same for all segments, and is read once. If the template is a
-            # scalar parameter, all its state has an empty shape, and only the name can tell.
-            is_scalar_state = not source.shape(name) and (len(template.shape) or name.endswith(_SCALAR_STATE_SUFFIXES))
-            if is_scalar_state:
+            if _is_scalar_state(name, source.shape(name), template):  # it is the same for all segments
                 target = allocator.allocate(name) if target is None else target
                 fill_converted(source, Shard.whole(name, target))
                 return target
 
             if target is None:
                 target = self._allocate_flat(allocator, name, flat, template)
-            field = field_of[name]
             for segment in segments:
-                for shard in shards_of(names_by_field[segment][field], target, segment):
+                saved_name = _counterpart(name, saved_entries[template], saved_entries[segment])
+                for shard in shards_of(saved_name, target, segment):
                     fill_converted(source, shard)
             return target
 
-        return decode(source.values[self._key(template)], read)
+        return decode(saved_entries[template], read)  # calls `read` for each tensor
 
     def _allocate_flat(
         self, allocator: StateAllocator, name: str, flat: torch.Tensor, template: Segment
@@ -233,6 +216,48 @@ class PartitionedOptimizerState(OptimizerState):
             dtype = flat.dtype  # saved without master weights, perhaps in half precision
         device = placement.find_device(source, name, allocator.parameter)
         return torch.zeros_like(flat.detach(), dtype=dtype, device=device)
+
+    # State that cannot be split by parameter
+
+    def _save_if_unsplittable(
+        self, partition: Partition, flat: torch.Tensor, state: Any, shards: list[Shard], values: dict[str, Any]
+    ) -> bool:
+        """Save the state whole if it is neither scalar nor element-wise, and return whether that was so."""
+        key = self._unsplit_state_key(partition)
+        tensors: dict[str, torch.Tensor] = {}
+        encoded = encode(dict(state), key, tensors)
+        if not any(tensor.dim() and tensor.shape != flat.shape for tensor in tensors.values()):
+            return False
+
+        values |= {key: encoded, f"layout/{key}": self._layout(partition)}
+        values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)  # only a placeholder for each
+        shards += [Shard.whole(name, tensor.detach()) for name, tensor in tensors.items()]
+        return True
+
+    def _unsplit_state_key(self, partition: Partition) -> str:
+        """Return the key for state that cannot be split by parameter, and so is bound to this rank's partition."""
+        return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
+
+    def _layout(self, partition: Partition) -> list[Any]:
+        """Describe what lies where in the partition, so that a load can tell whether it has the same one."""
+        return [
+            partition.tensor.numel(),
+            *([self._key(segment), segment.start, segment.length, segment.offset] for segment in partition.segments),
+        ]
+
+
+def _is_scalar_state(name: str, saved_shape: Sequence[int], segment: Segment) -> bool:
+    """Whether a saved tensor of the segment's parameter is one like `step`, and has no value per element."""
+    if saved_shape:
+        return False
+    # All state of a scalar parameter has an empty shape, so there only the name can tell.
+    return len(segment.shape) > 0 or name.endswith(_SCALAR_STATE_SUFFIXES)
+
+
+def _counterpart(name: str, entry: Any, other_entry: Any) -> str:
+    """Given a tensor's name in one encoded entry, such as `a/exp_avg`, return its name in another: `b/exp_avg`."""
+    path_of = {tensor_name: path for path, tensor_name in _tensor_names(entry).items()}
+    return _tensor_names(other_entry)[path_of[name]]
 
 
 def _tensor_names(encoded: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], str]:

@@ -18,7 +18,7 @@ For the first three, `plan` computes each batch's indices and `_read_by_index` l
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from operator import index
 from typing import Any, Final
 from zlib import crc32
@@ -35,44 +35,14 @@ from zrun.formats.batches.order import Epochs
 from zrun.state.data import samplers
 from zrun.state.data.kinds import kind_of
 from zrun.state.data.plans import BatchPlan, CachedShuffle, Plans
+from zrun.state.data.sampler_progress import SamplerProgress
 from zrun.state.data.sampler_state import SamplerState
 from zrun.state.data.sampling import SeededDataset, as_is
 from zrun.state.data.sharded import ShardedDataset
-from zrun.state.data.shares import cut
+from zrun.state.data.shares import Share, cut
 from zrun.state.data.streams import DistributedStream, StreamConfig
 
 _RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
-
-
-@dataclass(frozen=True, slots=True)
-class Share:
-    """One rank's share of one global batch."""
-
-    batch_id: BatchId
-    data: Any
-    """What the script gets: the list `parts` if the Loader has a `micro_batch`, and otherwise the only part."""
-    parts: list[Any]
-    """The micro-batches."""
-    part_weights: list[float]
-    """The factor for each micro-batch's mean loss, so that the gradient is that of the mean over the global batch."""
-    samples: int
-    weight: float
-    """The sum of `part_weights`."""
-    skipped: list[BatchId] = field(default_factory=list)
-    """The quarantined batches just before this one."""
-    indices: Any = None
-    """This rank's samples, unless the data is a stream."""
-
-
-def _check_int(name: str, value: Any, at_least: int | None = 1) -> int:
-    """Validate an integer argument and convert it to a JSON-serializable int. Raises UsageError."""
-    try:
-        number = index(value)
-    except TypeError:
-        raise UsageError(f"{name} must be an integer, not {value!r}") from None
-    if at_least is not None and number < at_least:
-        raise UsageError(f"{name} must be at least {at_least}, not {number}")
-    return number
 
 
 class Loader:
@@ -124,11 +94,7 @@ class Loader:
         micro_batch = None if micro_batch is None else _check_int("micro_batch", micro_batch)
         epochs = None if epochs is None else _check_int("epochs", epochs)
         seed = None if seed is None else _check_int("seed", seed, at_least=None)
-        if not options.get("in_order", True):
-            raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
-        clash = _RESERVED_OPTIONS & options.keys()
-        if clash:
-            raise UsageError(f"Loader does not take {', '.join(sorted(clash))}", "use global_batch and sampler")
+        _check_options(options)
 
         self._kind = kind_of(dataset, sampler, shuffle)
         self.dataset = ShardedDataset(dataset) if self._kind == "shards" else dataset
@@ -145,7 +111,7 @@ class Loader:
         self._options = options
 
         self._fingerprint: str | None = None
-        self._place: tuple[int, int] | None = None
+        self._rank_and_world: tuple[int, int] | None = None
         """(rank, world size). None until `attach`."""
         self._ordinal_done = 0
         self._ended_epochs: list[list[int]] = []
@@ -155,14 +121,8 @@ class Loader:
         """During `_read_by_index`, the DataLoader's batch sampler. It keeps each plan until the batch has arrived."""
         self._is_iterating = False
         self._cached_index: BatchIndex | None = None
-        self._sampler_state: SamplerState | None = None
-        self._materialized_order: samplers.MaterializedOrder | None = None
-        """The epoch's whole order, if the sampler can only be iterated."""
-        self._planned_indices: dict[int, list[int]] = {}
-        """By ordinal, the indices that the user's sampler has given for batches that are not yet consumed.
-
-        DataLoader prefetches, so the sampler's state is ahead of the training. A save must therefore keep these too.
-        """
+        self._sampler_progress = SamplerProgress()
+        """Used only with the user's sampler."""
         self.digest = 0
         """Running checksum of the batches from a sampler or a stream, to check that all ranks get the same ones."""
 
@@ -174,14 +134,14 @@ class Loader:
     def attach(self, rank: int, world_size: int, seed: int) -> None:
         """Bind the Loader to a rank. Session calls this. `seed` applies unless the Loader has its own."""
         self._refuse_while_reading()
-        self._place = (rank, world_size)
+        self._rank_and_world = (rank, world_size)
         if self._seed is None:
             self._seed = seed
         self._cached_index = None
-        self._planned_indices = {}
+        self._sampler_progress.planned = {}
         if self._sampler is not None:
-            self._sampler_state = SamplerState(self._sampler, self.dataset)
-        # Build the index now: that also creates `_materialized_order`, into which a restore may load.
+            self._sampler_progress.state = SamplerState(self._sampler, self.dataset)
+        # Build the index now: that also creates the sampler's `materialized_order`, into which a restore may load.
         self._batch_index()
 
     def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
@@ -214,7 +174,7 @@ class Loader:
         """
         if self._is_iterating:
             raise UsageError("the Loader is already being iterated")
-        if self._place is None:
+        if self._rank_and_world is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
 
         self._is_iterating = True
@@ -223,9 +183,10 @@ class Loader:
         # Our datasets collate each micro-batch themselves, so DataLoader must pass their items on as they are.
         options = {"generator": generator, "collate_fn": as_is, **self._options}
         try:
-            yield from (
-                self._read_stream(self._place, options) if self._kind == "stream" else self._read_by_index(options)
-            )
+            if self._kind == "stream":
+                yield from self._read_stream(self._rank_and_world, options)
+            else:
+                yield from self._read_by_index(options)
         finally:
             self._is_iterating = False
             self._plans = None
@@ -239,24 +200,23 @@ class Loader:
             plan = plans.arrived()
             self._ordinal_done = plan.batch_id.ordinal
             if self._sampler is not None:
-                # Forget the indices of the batches that are now consumed.
-                self._planned_indices = {
-                    ordinal: indices
-                    for ordinal, indices in self._planned_indices.items()
-                    if ordinal > self._ordinal_done
+                # The batches up to this one are consumed, so a save no longer needs their indices.
+                progress = self._sampler_progress
+                progress.planned = {
+                    ordinal: indices for ordinal, indices in progress.planned.items() if ordinal > self._ordinal_done
                 }
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
             share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
             # The plan has a list of keys for each micro-batch, and a sample's key is (epoch, index, seed number).
             yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
 
-    def _read_stream(self, place: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
+    def _read_stream(self, rank_and_world: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
         config = StreamConfig(
             seed=self.seed,
             global_batch=self.global_batch,
             micro_batch=self.micro_batch,
             drop_last=self.drop_last,
-            place=place,
+            place=rank_and_world,
             max_epochs=self._epochs,
             quarantined=self._quarantined,
             name=self._batch_index().named,
@@ -287,7 +247,7 @@ class Loader:
 
     def plan(self, after: int) -> BatchPlan | None:
         """Plan the first batch after `after` that is not quarantined. Return None if the data is exhausted."""
-        if self._place is None:
+        if self._rank_and_world is None:
             raise UsageError("this Loader is not attached to a rank", "pass it to Session(data=loader)")
 
         batches = self._batch_index()
@@ -298,9 +258,10 @@ class Loader:
             span = batches.span(ordinal)  # the batch's epoch, and its start and size within that epoch
             if self._epochs is not None and span.epoch >= self._epochs:
                 return None
-            indices = self._planned_indices.get(ordinal) or batches.indices_in(span)
+            # A sampler may give other indices each time, so it is asked only once for each batch.
+            indices = self._sampler_progress.planned.get(ordinal) or batches.indices_in(span)
             if self._sampler is not None:
-                self._planned_indices[ordinal] = indices
+                self._sampler_progress.planned[ordinal] = indices
             batch_id = batches.named(span.epoch, ordinal, indices)
             if not (self._quarantined and batch_id.is_in(self._quarantined)):
                 break
@@ -308,13 +269,13 @@ class Loader:
 
         # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch. With 8 samples, 2 ranks
         # and a micro-batch of 2, rank 1 gets (4, 6) and (6, 8).
-        share = cut(len(indices), *self._place, self.micro_batch)
+        rank_cut = cut(len(indices), *self._rank_and_world, self.micro_batch)
         # A sample's augmentation is normally seeded by its index. But a sampler may repeat an index within an epoch,
         # and each repeat needs another seed, so there the position in the epoch is used.
         seed_numbers = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
         keys = [(span.epoch, index, number) for index, number in zip(indices, seed_numbers, strict=True)]
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
-        return BatchPlan(batch_id, skipped, share, [keys[start:stop] or keys[:1] for start, stop in share.ranges])
+        return BatchPlan(batch_id, skipped, rank_cut, [keys[start:stop] or keys[:1] for start, stop in rank_cut.ranges])
 
     def upcoming(self) -> BatchId | None:
         """Return the id of the next batch without reading it, or None if the data is exhausted.
@@ -337,33 +298,36 @@ class Loader:
     def _batch_index(self) -> BatchIndex:
         """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
         if self._cached_index is None:
-            # `epochs` supplies each epoch's order of indices. Without it, BatchIndex derives the order from the facts.
-            epochs: Epochs | None = None
-            if self._kind == "sampler":
-                epochs = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
-                self._materialized_order = epochs if isinstance(epochs, samplers.MaterializedOrder) else None
-            elif self._kind == "samples" and self.shuffle and len(self.dataset):
-                epochs = CachedShuffle(len(self.dataset), self.seed)
-
-            if epochs is not None:
-                samples = epochs.size
-            elif self._kind == "stream":
-                samples = 0
-            else:
-                samples = len(self.dataset)
-            shards = self.dataset.lengths if self._kind == "shards" else []
-            facts = DataFacts(
-                kind=self._kind,
-                fingerprint=self.fingerprint(),
-                seed=self.seed,
-                global_batch=self.global_batch,
-                drop_last=self.drop_last,
-                shuffle=self.shuffle,
-                samples=samples,
-                shards=shards,
-            )
-            self._cached_index = BatchIndex(facts, epochs)
+            self._cached_index = self._build_index()
         return self._cached_index
+
+    def _build_index(self) -> BatchIndex:
+        # `order` supplies each epoch's order of indices. Without it, BatchIndex derives the order from the facts.
+        order: Epochs | None = None
+        if self._kind == "sampler":
+            order = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
+            self._sampler_progress.materialized_order = order if isinstance(order, samplers.MaterializedOrder) else None
+        elif self._kind == "samples" and self.shuffle and len(self.dataset):
+            order = CachedShuffle(len(self.dataset), self.seed)
+
+        if order is not None:
+            samples = order.size
+        elif self._kind == "stream":
+            samples = 0
+        else:
+            samples = len(self.dataset)
+        shards = self.dataset.lengths if self._kind == "shards" else []
+        facts = DataFacts(
+            kind=self._kind,
+            fingerprint=self.fingerprint(),
+            seed=self.seed,
+            global_batch=self.global_batch,
+            drop_last=self.drop_last,
+            shuffle=self.shuffle,
+            samples=samples,
+            shards=shards,
+        )
+        return BatchIndex(facts, order)
 
     def indices(self, ordinal: int) -> list[int]:
         """Return the sample indices of global batch `ordinal` (from 1).
@@ -401,22 +365,12 @@ class Loader:
 
     def sampler_state(self) -> dict[str, Any]:
         """The sampler's state, and the indices already drawn from it. Requires `attach`."""
-        assert self._sampler_state is not None
-        return {
-            "identity": self._identity(),
-            "sampler": self._sampler_state.state_dict(),
-            "drawn": self._materialized_order.state_dict() if self._materialized_order is not None else None,
-            "planned": dict(self._planned_indices),
-        }
+        return {"identity": self._identity(), **self._sampler_progress.state_dict()}
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
         """Restore the result of `sampler_state`. It is ignored if the data has changed (see --allow-changed)."""
-        assert self._sampler_state is not None
         if state["identity"] == self._identity():
-            self._sampler_state.load_state_dict(state["sampler"])
-            self._planned_indices = state["planned"]
-            if self._materialized_order is not None and state["drawn"] is not None:
-                self._materialized_order.load_state_dict(state["drawn"])
+            self._sampler_progress.load_state_dict(state)
 
     def _identity(self) -> list[Any]:
         return [self.fingerprint(), self.order, self.seed, self.global_batch, self._batch_index().facts.samples]
@@ -481,3 +435,23 @@ class Loader:
     def facts(self) -> DataFacts:
         """Return the parameters that determine the batches."""
         return replace(self._batch_index().facts, ended=self._ended_epochs, skip=sorted(self._quarantined))
+
+
+def _check_int(name: str, value: Any, at_least: int | None = 1) -> int:
+    """Validate an integer argument and convert it to a JSON-serializable int. Raises UsageError."""
+    try:
+        number = index(value)
+    except TypeError:
+        raise UsageError(f"{name} must be an integer, not {value!r}") from None
+    if at_least is not None and number < at_least:
+        raise UsageError(f"{name} must be at least {at_least}, not {number}")
+    return number
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    """Raise UsageError for the arguments of DataLoader that a Loader does not support."""
+    if not options.get("in_order", True):
+        raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
+    clash = _RESERVED_OPTIONS & options.keys()
+    if clash:
+        raise UsageError(f"Loader does not take {', '.join(sorted(clash))}", "use global_batch and sampler")

@@ -1,6 +1,29 @@
 """Computes each rank's share of a global batch, and its division into micro-batches."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
+
+from zrun.core.batches.batch_id import BatchId
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """One rank's share of one global batch."""
+
+    batch_id: BatchId
+    data: Any
+    """What the script gets: the list `parts` if the Loader has a `micro_batch`, and otherwise the only part."""
+    parts: list[Any]
+    """The micro-batches."""
+    part_weights: list[float]
+    """The factor for each micro-batch's mean loss, so that the gradient is that of the mean over the global batch."""
+    samples: int
+    weight: float
+    """The sum of `part_weights`."""
+    skipped: list[BatchId] = field(default_factory=list)
+    """The quarantined batches just before this one."""
+    indices: Any = None
+    """This rank's samples, unless the data is a stream."""
 
 
 @dataclass(frozen=True, slots=True)

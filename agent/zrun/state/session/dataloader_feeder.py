@@ -32,10 +32,10 @@ from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.data import passes
-from zrun.state.data.loader import Share
 from zrun.state.data.order_state import OrderState
 from zrun.state.data.passes import EpochPlan, IndexedPass
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.state.data.shares import Share
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.first_batches import OTHER_ORDER

@@ -30,7 +30,7 @@ from zrun.core.errors import UsageError
 from zrun.core.ipc.events import RankEventKind
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import DataSource
-from zrun.state.data.loader import Share
+from zrun.state.data.shares import Share
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
 

@@ -22,7 +22,8 @@ from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
-from zrun.state.data.loader import Loader, Share
+from zrun.state.data.loader import Loader
+from zrun.state.data.shares import Share
 from zrun.state.session.feeder import Feeder
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import RankContext

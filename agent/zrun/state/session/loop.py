@@ -32,7 +32,8 @@ from zrun.state.audit.session import Audit, NoAudit
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import SAMPLER
-from zrun.state.data.loader import Loader, Share
+from zrun.state.data.loader import Loader
+from zrun.state.data.shares import Share
 from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from zrun.cli.output.slowness import finding_lines
-from zrun.cli.output.verdict import describe_lost_work, risk_lines
+from zrun.cli.output.verdict_warnings import describe_lost_work, risk_lines
 from zrun.decisions.views.account import describe_skipped
 from zrun.decisions.views.decoding import StatusView
 

@@ -83,8 +83,7 @@ from zrun.decisions.events import (
     TimerFired,
     Waits,
 )
-from zrun.decisions.job import commands, end, losses, persist, progress, risks, start
-from zrun.decisions.job.commands import restart_gracefully
+from zrun.decisions.job import commands, end, losses, persist, progress, risks, start, stop, stop_hangs
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
@@ -96,6 +95,8 @@ from zrun.decisions.job.recovery import faults
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.recovery.script_saves import handle_script_save
 from zrun.decisions.job.state import Job
+from zrun.decisions.job.stop import restart_gracefully
+from zrun.decisions.job.termination_notice import handle_termination_notice
 from zrun.decisions.root_cause.legacy import with_error_codes
 from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.spec.job import spec_from_dict
@@ -174,7 +175,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case AttemptStarted():
             start.handle_attempt_started(context, event)
             if why := losses.check_rollback(context.job, event):
-                commands.abort(context, why)
+                stop.abort(context, why)
         case ProgressVerified():
             progress.handle_progress(context, event)
 
@@ -204,7 +205,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case Suspected():
             # During a stop or restart, a hang only decides whether the ranks can still save.
             if context.job.stage in LEAVING:
-                commands.handle_suspicion(context, event)
+                stop_hangs.handle_suspicion(context, event)
             else:
                 faults.handle_suspicion(context, event)
         case RollCalled():
@@ -215,7 +216,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case Command():
             commands.handle_command(context, event)
         case DurationOver():
-            commands.handle_time_limit(context)
+            stop.handle_time_limit(context)
         case CoordinatorStarted():
             context.job.policy = max(context.job.policy, event.policy)
             silence.handle_coordinator_started(context, event)
@@ -262,7 +263,7 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
         return ""
     faults.check_member(context, node)
     start.track_setup(context, node)
-    commands.handle_termination_notice(context, node, term_seen=event.term_seen)
+    handle_termination_notice(context, node, term_seen=event.term_seen)
     return event.node
 
 
@@ -318,11 +319,11 @@ def _handle_timer(context: EventContext, name: str) -> None:
             faults.handle_node_lost(context, node)
     elif name in {faults.PATIENCE, faults.BUSY}:
         if context.job.stage in LEAVING:
-            commands.handle_patience_expired(context)
+            stop_hangs.handle_patience_expired(context)
         else:
             faults.handle_patience_expired(context)
     elif name == start.SHORTAGE:
-        commands.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
+        stop.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
     elif name == exclusion.READMIT:
         exclusion.readmit_all(context)
     elif name in {persist.DEADLINE, persist.WRITER_ABSENT}:

@@ -12,8 +12,8 @@ from zrun.core.diagnosis.risks import (
     WEIGHTS_NOT_RESTORED,
 )
 from zrun.decisions.events import ProtectionReported, RiskReported
-from zrun.decisions.job.commands import abort
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.stop import abort
 from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import should_add
 

@@ -1,6 +1,7 @@
 """The launch itself: from a loaded job to a run that has started. cli/ then follows the run in the terminal.
 
 - embedded.py prepares a run that gets a supervisor and a coordinator of its own.
+- continued.py prepares such a run for a resume.
 - cluster.py submits a run to a standing coordinator.
 - slurm.py submits a batch script, whose allocations then prepare the run.
 - adoption.py continues a run whose directory is gone, from its checkpoints.

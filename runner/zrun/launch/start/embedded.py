@@ -3,12 +3,8 @@
 The caller calls `prepare_run`, then `PreparedRun.start`, and follows the job. If a job file's run fails, it calls
 `hand_over`.
 
-The launch's *origin*, which is the job file or the command, chooses the run. Its RunChoice has one of four meanings:
-
-    `done`           nothing is to be started
-    no `folder`      create a new run
-    a `folder`       continue that run, through a resume request that its next coordinator reads
-    `is_submitted`   use the run for which zrun has submitted this Slurm job; it is new unless it has run before
+The launch's *origin*, which is the job file or the command, chooses the run. The `folder` of its RunChoice is an
+existing run to use, or None for a new one.
 """
 
 import shutil
@@ -16,33 +12,31 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from zrun.client import registry, slurm_record
-from zrun.client.lookup import Target, is_supervised, read_json
-from zrun.client.stored import check_own, read_state
+from zrun.client.lookup import is_supervised
+from zrun.client.stored import check_own
 from zrun.core import env
-from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
 from zrun.core.host.trust import why_foreign
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
 from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.formats import other_runs
-from zrun.launch import runs, same_command, slurm_runs
+from zrun.launch import runs, slurm_runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
-from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
+from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
-from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor, wait_for_end
-from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor
+from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml
 
 _LOCK_TIMEOUT_S: Final = 10.0
@@ -81,10 +75,7 @@ def prepare_run(
     with ExitStack() as lock:
         lock.enter_context(runs.launch_lock(origin.runs_dir))
 
-        choice = unless_foreign(origin.choose(), is_asked=origin.resume is not None)
-        if choice.folder is not None and not choice.done:
-            slurm_runs.check_not_stopped(choice.folder)
-        announce_choice(choice)
+        choice = _choose_run(origin)
         if choice.done:
             return None
         _check_checkpoint_dir(spec, origin, choice)
@@ -94,19 +85,13 @@ def prepare_run(
         if is_new:
             choice = replace(choice, folder=None)  # for the heading and the caller: no earlier run is continued
         else:
-            spec = _continue_run(spec, origin, folder, choice)
+            spec = continue_run(spec, origin, folder, choice)
 
         # Whether the run has waited for this allocation of its own Slurm job, after a submission or a requeue. This
-        # must be asked before `slurm_runs.begin` records that the allocation has begun it.
+        # must be asked before `_record_launch` notes that the allocation has begun it.
         is_same_slurm_job = slurm_runs.is_left_to_us(folder)
         _store_job(spec, folder, backend, token)
-        if isinstance(origin, Command):
-            # `unasked` means that the run continues without `--resume`, only because the command is the same.
-            origin.record(folder, unasked=choice.unasked)
-            slurm_runs.begin(folder)
-        else:
-            origin.record(folder, is_new=is_new, is_submitted=choice.is_submitted)
-            slurm_runs.begin(folder, origin.submission)
+        _record_launch(origin, folder, choice, is_new=is_new)
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
         _print_notices(spec, folder, backend)
@@ -121,9 +106,13 @@ def prepare_run(
         return PreparedRun(spec, folder, choice, heading, start)
 
 
-def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
-    """Whether the submission to Slurm has created the run's directory, but nothing has run there yet."""
-    return choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists())
+def _choose_run(origin: Origin) -> RunChoice:
+    """Have the origin choose a run that may be used, and tell the user of the choice."""
+    choice = unless_foreign(origin.choose(), is_asked=origin.resume is not None)
+    if choice.folder is not None and not choice.done:
+        slurm_runs.check_not_stopped(choice.folder)
+    announce_choice(choice)
+    return choice
 
 
 def announce_choice(choice: RunChoice) -> None:
@@ -168,32 +157,13 @@ def create_run(spec: JobSpec, origin: Origin) -> RunFolder:
     return folder
 
 
-def _continue_run(spec: JobSpec, origin: Origin, folder: RunFolder, choice: RunChoice) -> JobSpec:
-    """Ask the run's next coordinator to resume it. Return the job with the run's seeding and count of attempts."""
-    rollback = {}
-    if isinstance(origin, Command):
-        rollback = rollback_options(Target(folder.job, spec.name, folder), origin.step, origin.skip_batches)
-    elif choice.is_submitted:
-        rollback = _submitted_rollback(folder)
+def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
+    """Whether the run is new although its directory exists.
 
-    spec = keep_seeding(spec, read_json(folder.spec_json))
-    spec = same_command.continue_attempts(spec, folder, choice)
-    # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
-    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
-    return spec
-
-
-def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
-    """Return the options of the `zrun resume --step` that has submitted the run, or {} once they have been used.
-
-    Otherwise every requeue would go back to that step again.
+    With `--on slurm`, zrun creates the directory when it submits the batch script. The launch is then repeated in the
+    allocation, where its choice `is_submitted`.
     """
-    record = slurm_record.read(folder)
-    if record is None or record["submission"] is None:
-        return {}
-    # Either no allocation has begun the run yet, or the last one has left its resume request unread.
-    is_due = record["restarts"] is None or "step" in read_json(folder.resume_request)
-    return record["submission"]["rollback"] if is_due else {}
+    return choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists())
 
 
 def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
@@ -201,6 +171,17 @@ def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -
     if token:
         atomic_files.write_bytes(folder.token, f"{token}\n".encode(), mode=0o600)
     write_backend(folder, backend)
+
+
+def _record_launch(origin: Origin, folder: RunFolder, choice: RunChoice, *, is_new: bool) -> None:
+    """Record the run's origin, and its Slurm allocation if any, so that a later launch can recognize the run."""
+    if isinstance(origin, Command):
+        # `unasked` means that the run continues without `--resume`, only because the command is the same.
+        origin.record(folder, unasked=choice.unasked)
+        slurm_runs.begin(folder)
+    else:
+        origin.record(folder, is_new=is_new, is_submitted=choice.is_submitted)
+        slurm_runs.begin(folder, origin.submission)
 
 
 def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_place: bool) -> None:
@@ -242,51 +223,6 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
     return "a new run"
 
 
-def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
-    """If the failed run in `folder` has given way to an earlier run, return a JobFile that resumes the earlier run.
-
-    A launch cannot always tell that it repeats an earlier run's training, and then starts a new run. A rank that
-    recognizes the training makes the new run *give way*: it notes the earlier run's id, and fails.
-    """
-    job = other_runs.read_match(folder)
-    if not job:
-        return None
-
-    say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
-
-    # Delete the failed run, unless it has kept files of the user's. Under Slurm it stays too, because the command that
-    # has submitted the batch script may still be reading it.
-    has_users_files = any((folder.root / "preserved").glob("*"))
-    may_be_followed = job_file.slurm is not None
-    if not (has_users_files or may_be_followed):
-        shutil.rmtree(folder.root, ignore_errors=True)
-    return replace(job_file, resume=job, submission=slurm_record.read_submission(folder))
-
-
-def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
-    """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
-
-    `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
-    again.
-    """
-    if not wait_for_end(folder):
-        raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
-
-    # Clear the last launch's marks: that it resumed without `--resume`, that it gave way, and what it launched.
-    folder.unasked.unlink(missing_ok=True)
-    other_runs.forget_match(folder)
-    folder.launches.unlink(missing_ok=True)
-
-    options: dict[str, Any] = {}
-    if spec and spec != read_json(folder.spec_json):
-        options["spec"] = spec
-    if fenced:
-        options["fenced"] = fenced
-    if read_state(folder) not in FINAL:  # it was interrupted
-        options["relaunched"] = True
-    request_resume(folder, options | rollback)
-
-
 def make_starter(
     folder: RunFolder, begun: Callable[[], None], parent_run: RunFolder | None = None
 ) -> Callable[[], StartedSupervisor]:
@@ -307,3 +243,24 @@ def make_starter(
             begun()
 
     return start
+
+
+def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
+    """If the failed run in `folder` has given way to an earlier run, return a JobFile that resumes the earlier run.
+
+    A launch cannot always tell that it repeats an earlier run's training, and then starts a new run. A rank that
+    recognizes the training makes the new run *give way*: it notes the earlier run's id, and fails.
+    """
+    job = other_runs.read_match(folder)
+    if not job:
+        return None
+
+    say(f"zrun: the script has begun the training of {job}, so that run continues in place of {folder.job}")
+
+    # Delete the failed run, unless it has kept files of the user's. Under Slurm it stays too, because the command that
+    # has submitted the batch script may still be reading it.
+    has_users_files = any((folder.root / "preserved").glob("*"))
+    may_be_followed = job_file.slurm is not None
+    if not (has_users_files or may_be_followed):
+        shutil.rmtree(folder.root, ignore_errors=True)
+    return replace(job_file, resume=job, submission=slurm_record.read_submission(folder))

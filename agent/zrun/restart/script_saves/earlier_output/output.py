@@ -1,20 +1,14 @@
 """One rank's part in trying a set-up again with the job's output folder renamed.
 
 Many scripts refuse to start if their output folder exists, which it does after a restart. zrun then *sets the folder
-aside*: it renames it for the next attempt's set-up, and moves its files back before the training.
+aside*. Take a script that calls `os.makedirs("out")`, and whose first attempt has crashed in training:
 
-Each attempt has a *stage*:
+1. Attempt 2, in the stage PLAIN, raises FileExistsError. It proposes the stage ASIDE for the next attempt.
+2. Attempt 3 runs with `out` renamed. If it reaches the training, the files move back, and all is well.
+3. If it fails too, it proposes SPENT. Attempt 4 then runs with `out` in place, and reports the script's own error.
 
-    PLAIN       nothing is renamed
-    SUSPECTED   nothing is renamed yet, because the set-up's failure may have been chance
-    ASIDE       the folders are renamed
-    SPENT       the rename has not helped, and the folders are back in place
-
-A failed attempt proposes the next stage in the *ledger*, a log of the script's saves that later attempts read. It may
-end with a *refusal*, an error after which zrun restarts the job without using up a restart.
-
-Under srun, even attempt 1 can meet earlier output. Each task runs its script up to the first process group, and zrun
-then starts it again as a rank. The files and folders of that *first start* are treated in the same way.
+The proposals go into the *ledger*, a log that later attempts read. Attempts 2 and 3 fail with a *refusal*, an error
+after which zrun restarts the job without using up a restart.
 """
 
 import os
@@ -22,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
@@ -36,18 +30,15 @@ from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import own_errors
 from zrun.restart.script_saves.earlier_output import first_start, retries
+from zrun.restart.script_saves.earlier_output.created_paths import CreatedPaths
 from zrun.restart.script_saves.earlier_output.failures import FAILED, FailureExaminer, ScriptProgress, summary_of
-from zrun.restart.script_saves.earlier_output.own_folders import CREATED
-from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState
-from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
+from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.watch.errors import report
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
-
-_MAX_CREATED: Final = 1000
-"""Limits the new paths that one process records in the ledger."""
 
 
 class EarlierOutput:
@@ -75,9 +66,9 @@ class EarlierOutput:
             for entry in self._examiner.previous_failures
         ]
         self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
-        self._places = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
+        self._aside_paths = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
         """Maps each folder that is set aside to its temporary path."""
-        self._created: set[Path] = set()
+        self._created = CreatedPaths(ledger)
         self.is_over = False
         """The set-up has passed or failed."""
         self._refusal: ZrunError | None = None
@@ -85,29 +76,32 @@ class EarlierOutput:
 
     @property
     def is_aside(self) -> bool:
-        return bool(self._places)
+        return bool(self._aside_paths)
 
     def locate(self, path: Path) -> Path:
         """Return where the earlier attempts' `path` is now."""
-        return _rebased(path, self._places)
+        return _rebased(path, self._aside_paths)
 
     def home_of(self, path: Path) -> Path:
         """The reverse of `locate`."""
-        return _rebased(path, {place: folder for folder, place in self._places.items()})
+        return _rebased(path, {place: folder for folder, place in self._aside_paths.items()})
 
     # Before the script
 
     def recover(self) -> None:
-        """Put back what a killed attempt has left aside, and note what a task's first start has left."""
+        """Put back what a killed attempt has left aside."""
+        # Under srun, the script has already run once, up to its first process group, before zrun made it a rank. What
+        # that *first start* has created counts as earlier output too.
         first_start.record(self._ledger)
+
         for place, folder in output_folders.left_aside(self._ledger).items():
             # Another rank may already have set the folder aside for this attempt, and that must stay so.
             if place != output_folders.place_of(folder, self._ledger):
-                self._put_back(place, folder, yields=lambda _: False)
+                self._put_back(place, folder, keeps_new=lambda _: False)
 
     def set_aside(self) -> None:
         """Rename this attempt's folders, and point the checkpoint that the script will get to its new place."""
-        for folder, place in self._places.items():
+        for folder, place in self._aside_paths.items():
             try:
                 if output_folders.set_aside(folder, self._ledger):
                     self._rank.report_change(
@@ -116,7 +110,7 @@ class EarlierOutput:
                     )
             except OSError as error:
                 problem = f"zrun cannot rename {folder} for the script's set-up: {error}"
-                if find_outage_of(error) is not None:  # another refusal would count as proof that no rename helps
+                if find_outage_of(error) is not None:  # another failure would count as proof that no rename helps
                     raise UnreadableError(problem) from None
                 self._rank.warn(problem)
 
@@ -130,24 +124,15 @@ class EarlierOutput:
     def on_event(self, event: FileEvent) -> None:
         """Record the folders that the script creates, and the checkpoint files that its set-up creates."""
         if event.operation is Operation.MAKE_FOLDER:
-            self._record_created(event.path)
+            self._created.record(event.path)
         if not self.is_over and not event.is_removal:
             for path, _ in event.changes():
                 if file_types.kind_of_name(path) is Kind.STATE:
-                    self._record_created(path)
+                    self._created.record(path)
         # The script appends to a log that was set aside with its folder. Move that file back now.
         if self.is_aside and event.flags & os.O_APPEND and not os.path.lexists(event.path):
             with suppress(OSError):  # there is no earlier one, or another rank was first
                 self.locate(event.path).rename(event.path)  # the log continues
-
-    def _record_created(self, path: Path) -> None:
-        """Record a path that the script is about to create, since zrun may rename only the job's own output."""
-        # Paths inside a recorded folder reach their limit first, which leaves room for further top-level folders.
-        limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
-        is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
-        if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
-            self._created.add(path)
-            self._ledger.append(CREATED, path=str(path))
 
     # After the set-up
 
@@ -157,20 +142,20 @@ class EarlierOutput:
         A file that the set-up has written again stays, as without the rename, unless it hides a checkpoint.
         """
         self.is_over = True
-        places = self._places
-        self._places = {}
+        places = self._aside_paths
+        self._aside_paths = {}
         for folder, place in places.items():
-            self._put_back(place, folder, yields=lambda path: path not in self._checkpoints)
+            self._put_back(place, folder, keeps_new=lambda path: path not in self._checkpoints)
             # `newest` is a cached property. Have it computed again, because the checkpoint's files have moved.
             vars(self._handover).pop("newest", None)
 
-    def _put_back(self, place: Path, folder: Path, yields: Callable[[Path], bool]) -> None:
+    def _put_back(self, place: Path, folder: Path, keeps_new: Callable[[Path], bool]) -> None:
         """Move the files at `place` back to `folder`.
 
-        Where the set-up has made a file of the same name, `yields(path)` says whether the old file gives way to it.
+        Where the set-up has made a file of the same name, `keeps_new(path)` says whether it wins over the old one.
         """
         try:
-            if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, yields)):
+            if message := reads.retry(lambda: output_folders.put_back(place, folder, self._ledger, keeps_new)):
                 self._rank.report_change(message)
         except OSError as error:
             problem = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
@@ -180,31 +165,11 @@ class EarlierOutput:
 
     # When the attempt has failed
 
-    def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
-        """Handle a script that has begun to train without reading its checkpoint, `ignored`.
-
-        If the rename may have hidden the checkpoint, return a refusal, so that the next attempt has it in place. An
-        *export* lacks the optimizer's state, so the script would not have resumed from it anyway.
-        """
-        if not any(map(ignored.is_relative_to, self._state.folders)) or self._examiner.has_only_exports():
-            return None
-        self._propose(RetryState(RetryStage.SPENT))
-        error = ResumeRiskError(f"with its output folder renamed, the script began training without {ignored}", "")
-        error.code = ErrorCode.SET_UP_RETRIED
-        return error
-
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
-        """Return the error to report in place of `error`, if the next attempt is to try the set-up in another way.
-
-        For a script that calls `os.makedirs("out")`, and whose first attempt has crashed in training:
-
-        1. Attempt 2, in PLAIN, raises FileExistsError. This proposes ASIDE for `out`, and returns a refusal.
-        2. Attempt 3 runs with `out` renamed. If it reaches the training, the files move back, and all is well.
-        3. If it fails again, this proposes SPENT, and returns another refusal.
-        4. Attempt 4 runs with `out` in place. This returns None, so the script's own error is reported.
-        """
+        """Return a refusal to report in place of `error`, if the next attempt is to try the set-up in another way."""
         if self.is_over:
             return self._refusal
+
         # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
         if not (self._examiner.has_passed_before or first_start.may_have_caused(error, self._ledger)):
             if self.is_aside:  # the script has got past its set-up, and has ended without taking a step
@@ -234,21 +199,24 @@ class EarlierOutput:
         is_exit = succeeded or (error is not None and report.is_own_exit(error))
         failure = self._examiner.describe(error, progress, is_exit=is_exit, is_aside=self.is_aside)
         if not self._examiner.has_passed_before and self._state.stage is RetryStage.PLAIN:
-            # The first start under srun has left the output. Skip the retry without a rename, which would use up a
-            # restart of a job that has had no fault.
+            # The first start under srun has left the output. A failure that may be chance is normally tried again
+            # without a rename, in the stage SUSPECTED. Skip that, as it would use up a restart of a job without faults.
             self._state = RetryState(RetryStage.SUSPECTED)
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
-        # A folder is not renamed if that would hide the script's checkpoint. Say so if the folder is a plausible cause:
-        # the error names it, or is a FileExistsError, or the script has chosen to exit.
+        self._warn_if_rename_is_withheld(failure)
+        return next_state
+
+    def _warn_if_rename_is_withheld(self, failure: SetUpFailure) -> None:
+        """Warn of a folder that may be the cause, but that stays because a rename would hide the checkpoint in it."""
+        # The error names the folder, or is a FileExistsError, or the script has chosen to exit.
         may_refuse_folder = failure.named or failure.says_exists or failure.is_exit
         if failure.would_start_over and may_refuse_folder:
             self._rank.warn(
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
                 f"not rename that, as the script would start over without its checkpoint. {self._handover.advice}"
             )
-        return next_state
 
     def _make_refusal(self, outcome: str, next_state: RetryState) -> ZrunError:
         subject = f"with {_names(self._state.folders)} renamed, the script still" if self.is_aside else "the script"
@@ -256,6 +224,19 @@ class EarlierOutput:
         refusal = ZrunError(f"{plan}: {subject} {outcome}")
         refusal.code = ErrorCode.SET_UP_RETRIED
         return refusal
+
+    def refusal_of_start_over(self, ignored: Path) -> ZrunError | None:
+        """Handle a script that has begun to train without reading its checkpoint, `ignored`.
+
+        If the rename may have hidden the checkpoint, return a refusal, so that the next attempt has it in place. An
+        *export* lacks the optimizer's state, so the script would not have resumed from it anyway.
+        """
+        if not any(map(ignored.is_relative_to, self._state.folders)) or self._examiner.has_only_exports():
+            return None
+        self._propose(RetryState(RetryStage.SPENT))
+        error = ResumeRiskError(f"with its output folder renamed, the script began training without {ignored}", "")
+        error.code = ErrorCode.SET_UP_RETRIED
+        return error
 
     def _propose(self, next_state: RetryState, error: BaseException | None = None) -> None:
         """Record the state in which the next attempt should run its set-up."""

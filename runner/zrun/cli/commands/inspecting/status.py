@@ -17,7 +17,7 @@ from zrun.cli.output.incident_text import headline
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.resume_notice import describe_losses, describe_resume_point
 from zrun.cli.output.slowness import finding_lines, format_time, format_waits
-from zrun.cli.output.verdict import format_way_back, risk_lines
+from zrun.cli.output.verdict_warnings import format_way_back, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import INTERRUPTED, Target, as_shown
 from zrun.core.diagnosis.failure import FailureKind

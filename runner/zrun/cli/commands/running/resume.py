@@ -40,7 +40,8 @@ from zrun.launch import command_record, launch_environment, runs, slurm_runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.rollback import rollback_options
-from zrun.launch.start.embedded import make_starter, prepare_resume
+from zrun.launch.start.continued import prepare_resume
+from zrun.launch.start.embedded import make_starter
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import write as write_backend

@@ -6,13 +6,13 @@ after every event of a running job. `replacements_wanted` says how many idle nod
 
 from zrun.core.states import FaultClass
 from zrun.decisions.events import StragglersChanged
-from zrun.decisions.job.commands import restart_gracefully
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.exclusion import exclude, find_replacements, readmit
 from zrun.decisions.job.membership.nodes import unhealthy_members
 from zrun.decisions.job.membership.rank_move import propose_move
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.state import Job, NodeAssignment
+from zrun.decisions.job.stop import restart_gracefully
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 

@@ -1,0 +1,119 @@
+"""Begins a stop, a preemption or a graceful restart of a job.
+
+A job without workers stops at once. Otherwise:
+
+1. `request_stop` stores the request as `job.pending_stop`, and moves the job to STOPPING. A restart uses RENEWING.
+2. orders.py passes it to the nodes. With `End.SAVE`, the ranks go on to a common step, and save there.
+3. A fault, a hang (stop_hangs.py) or the end of the grace period turns the request into `End.KILL`.
+4. end.py completes the stop once the workers have exited.
+"""
+
+import math
+from typing import Final
+
+from zrun.decisions.job import persist
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.end import STOP
+from zrun.decisions.job.orders import KILL_S
+from zrun.decisions.job.recovery import script_saves
+from zrun.decisions.job.state import Conclusion, PendingStop
+from zrun.decisions.job.stop_hangs import cancel_fault_timers
+from zrun.decisions.transitions import ACTIVE_STAGES, Stage
+from zrun.wire.order import End
+
+GUARD_S: Final = 5.0
+"""Workers that remain this long after the grace period are killed."""
+
+
+def request_stop(context: EventContext, request: PendingStop) -> None:
+    """Begin a stop, or merge it with the one in progress. end.py completes it once the workers have exited."""
+    job = context.job
+    if job.over:
+        context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
+        return
+    # The job is already ending, and only writes its snapshot. Nothing but `zrun stop --now` interrupts that.
+    if job.stage is Stage.PERSISTING:
+        if request.by_force:
+            persist.give_up(context, request.why)
+        return
+    if job.stage not in ACTIVE_STAGES:
+        _stop_immediately(context, request)
+        return
+
+    if job.stage is Stage.STOPPING and job.pending_stop is not None:
+        _merge_stop_requests(context, job.pending_stop, request)
+        return
+    # Ranks that have failed or are being killed cannot reach a common step at which to save.
+    has_failed = job.stage in {Stage.SETTLING, Stage.ENDING}
+    is_killing = job.pending_stop is not None and job.pending_stop.how is End.KILL
+    if has_failed or is_killing:
+        request = request.as_kill()
+
+    job.pending_stop = request
+    cancel_fault_timers(context)
+    context.set_timer(STOP, request.within_s + GUARD_S)
+
+    hold_remark = ""
+    # A script that `obeys` saves when zrun asks it to. The delay of SIGTERM is then only a fallback, and is not shown.
+    saves_on_request = job.script_save is not None and job.script_save.save.obeys
+    if request.hold_s >= 1 and not saves_on_request:
+        hold_remark = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
+    context.transition(Stage.STOPPING, request.why + hold_remark)
+
+
+def _stop_immediately(context: EventContext, request: PendingStop) -> None:
+    """End a job that has no workers. Unless the stop is forced, its newest snapshot is written to disk first."""
+    job = context.job
+    job.timed_out = request.timed_out
+    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
+    detail = "some processes could not be killed" if job.stuck else "no process was alive"
+    detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
+    stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
+    persist.conclude(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
+
+
+def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingStop) -> None:
+    """Merge a second stop request. It can hasten the stop or turn a preemption into a stop, but never relax it."""
+    what = "stop" if "stop" in {old.what, new.what} else old.what
+    how = End.KILL if End.KILL in {old.how, new.how} else old.how
+    within = min(old.within_s, new.within_s)
+    force = old.by_force or new.by_force
+    if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
+        context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
+        return
+
+    hold_s = min(old.hold_s, new.hold_s)
+    context.job.pending_stop = PendingStop(
+        what, how, within, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
+    )
+    context.set_timer(STOP, within + GUARD_S)
+    context.set_reason(new.why)
+
+
+def abort(context: EventContext, why: str) -> None:
+    """End the job without a final save."""
+    request_stop(context, PendingStop("stop", End.KILL, KILL_S, why))
+
+
+def handle_time_limit(context: EventContext) -> None:
+    why = "time limit reached (max_duration)"
+    request_stop(context, PendingStop("stop", End.SAVE, context.spec.stop_grace_s, why, timed_out=True))
+
+
+def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
+    """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
+    grace = context.spec.preempt.grace_s
+    within = grace if within_s is None else max(0.0, min(within_s, grace))
+    # SIGTERM is held back for the script's next save, if that is due within half of the time that is left.
+    hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
+    if not context.job.over:
+        # The nodes may vanish at this deadline. A second preemption can only bring it forward.
+        context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
+    request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
+
+
+def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:
+    context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why, hold_s=hold_s)
+    cancel_fault_timers(context)
+    context.set_timer(STOP, within_s + GUARD_S)
+    context.transition(Stage.RENEWING, why)

@@ -1,0 +1,51 @@
+"""Handles a hang during a graceful stop, which keeps the ranks from ever reaching the step at which they should save.
+
+The ranks are killed once the hang is proved, or the patience has run out. But if any node has reached that step, and so
+has a `stopped_at`, the ranks may be saving. From then on, only the stop's grace period applies.
+"""
+
+from zrun.decisions.events import Suspected
+from zrun.decisions.hang.patience import patience_s
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.nodes import members
+from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop
+from zrun.wire.order import End
+
+
+def handle_suspicion(context: EventContext, event: Suspected) -> None:
+    """Act on the hang detector's latest report."""
+    job = context.job
+    if event.attempt != job.attempt or any(node.stopped_at is not None for node in members(job)):
+        return
+    if not _is_stalled(event):
+        context.cancel_timers(PATIENCE)
+    elif event.provable or event.timed_out:
+        force_stop(context, event.roll_call)
+    else:
+        _start_patience_timer(context)
+
+
+def _is_stalled(event: Suspected | None) -> bool:
+    """Return whether the suspect is stalled. A slow or busy rank may still reach the stop step."""
+    return event is not None and not (event.cleared or event.busy or event.kind == "slow")
+
+
+def handle_patience_expired(context: EventContext) -> None:
+    if all(node.stopped_at is None for node in members(context.job)):
+        force_stop(context, "a rank hangs")
+
+
+def _start_patience_timer(context: EventContext) -> None:
+    if PATIENCE not in context.job.timers:
+        context.set_timer(PATIENCE, patience_s(context.job))
+
+
+def cancel_fault_timers(context: EventContext) -> None:
+    """As a stop begins, cancel the fault timers, except the patience timer for a rank that is suspected to hang."""
+    context.cancel_timers(BUSY, SETTLE)
+    incident = context.job.open_incident
+    stop_will_save = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
+    if stop_will_save and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
+        _start_patience_timer(context)
+    else:
+        context.cancel_timers(PATIENCE)

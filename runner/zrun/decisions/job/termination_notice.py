@@ -1,0 +1,69 @@
+"""Handles a node's report that something other than zrun is about to end it, or its ranks.
+
+An external SIGTERM (`term_seen`) preempts the whole job. If only a node announces its departure (`leaving_in_s`), as a
+spot instance does, the job saves and restarts without that node.
+"""
+
+from zrun.core.states import FaultClass
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.nodes import is_member, members
+from zrun.decisions.job.recovery import outages, script_saves
+from zrun.decisions.job.recovery.restart_policy import forbids_restarts
+from zrun.decisions.job.state import Job, Member
+from zrun.decisions.job.stop import GUARD_S, preempt, restart_gracefully
+from zrun.decisions.policy import Policy
+from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
+
+
+def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
+    job = context.job
+    if job.over or not is_member(job, node.name):
+        return
+    if job.stage in LEAVING:
+        # A stop or a restart is already under way. The notice matters only if it makes that restart impossible.
+        becomes_preemption = term_seen and _has_no_node_to_restart_on(job)
+        if not becomes_preemption:
+            return
+
+    if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
+        preempt(context, None, f"external SIGTERM received on {node.name}{_reason_suffix(node)}")
+    elif node.leaving_in_s is not None and job.current is not None:
+        _handle_departure(context, node, node.leaving_in_s, is_only_node=len(job.current.assignments) == 1)
+
+
+def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, *, is_only_node: bool) -> None:
+    """Restart the job without the node. Preempt it instead if it has no other node, or may not restart."""
+    job = context.job
+    if job.shared and job.stage not in ACTIVE_STAGES:
+        return  # the job has no workers there, and the next attempt may get another node
+
+    why = f"{node.name} leaves within {leaving_in_s:g} s{_reason_suffix(node)}"
+    # An agent that knows no deadline counts down from `preempt.grace`. A time close to that is not the scheduler's,
+    # so the message leaves it out.
+    if leaving_in_s >= context.spec.preempt.grace_s - GUARD_S:
+        why = f"{node.name} was told to shut down{_reason_suffix(node)}"
+
+    # A job that is waiting for an outage to end has no workers, so no exit will prompt a later decision. If all its
+    # nodes are leaving, it must be preempted now.
+    all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
+    if is_only_node or all_leave or forbids_restarts(job):
+        preempt(context, leaving_in_s, why)
+    elif job.stage in TRAINING:
+        context.open_incident(FaultClass.PREEMPTION, why)
+        within = min(leaving_in_s, context.spec.preempt.grace_s)
+        restart_gracefully(context, within, why, script_saves.hold_s(context, within))
+
+
+def _reason_suffix(node: Member) -> str:
+    return f": {node.leaving_why}" if node.leaving_why else ""
+
+
+def _has_no_node_to_restart_on(job: Job) -> bool:
+    """Return whether a restart is under way although every node is leaving, so that it should become a preemption.
+
+    A scheduler's signal to all processes looks like one node's departure if it reaches an agent first, and so starts a
+    restart. That restart goes on if the cluster is `shared`, and may offer other nodes, or under a policy before V7.
+    """
+    if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
+        return False
+    return all(node.leaving_in_s is not None or node.gone for node in job.nodes.values())

@@ -1,0 +1,75 @@
+"""Prepares the directory of an earlier run, so that the run continues.
+
+No coordinator is running at this point. So the options of the resume go into a file, the *resume request*, which the
+run's next coordinator reads. A *rollback* is the options that go back to an earlier step, or skip batches.
+"""
+
+from typing import Any
+
+from zrun.client import slurm_record
+from zrun.client.lookup import Target, read_json
+from zrun.client.stored import read_state
+from zrun.core.errors import UsageError
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
+from zrun.formats import other_runs
+from zrun.launch import same_command
+from zrun.launch.choice import RunChoice
+from zrun.launch.job_file import JobFile
+from zrun.launch.rollback import rollback_options
+from zrun.launch.same_command import Command
+from zrun.launch.supervisor.start import request_resume, wait_for_end
+from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+
+
+def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, choice: RunChoice) -> JobSpec:
+    """Ask the run's next coordinator to resume it. Return the job with the run's seeding and count of attempts."""
+    rollback = {}
+    if isinstance(origin, Command):
+        rollback = rollback_options(Target(folder.job, spec.name, folder), origin.step, origin.skip_batches)
+    elif choice.is_submitted:
+        rollback = _submitted_rollback(folder)
+
+    spec = keep_seeding(spec, read_json(folder.spec_json))
+    spec = same_command.continue_attempts(spec, folder, choice)
+    # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
+    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
+    return spec
+
+
+def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
+    """Return the options of the `zrun resume --step` that has submitted the run, or {} once they have been used.
+
+    Otherwise every requeue would go back to that step again.
+    """
+    record = slurm_record.read(folder)
+    if record is None or record["submission"] is None:
+        return {}
+    # Either no allocation has begun the run yet, or the last one has left its resume request unread.
+    is_due = record["restarts"] is None or "step" in read_json(folder.resume_request)
+    return record["submission"]["rollback"] if is_due else {}
+
+
+def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
+    """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
+
+    `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
+    again.
+    """
+    if not wait_for_end(folder):
+        raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+
+    # Clear the last launch's marks: that it resumed without `--resume`, that it ended in favour of an earlier
+    # run, and what it launched.
+    folder.unasked.unlink(missing_ok=True)
+    other_runs.forget_match(folder)
+    folder.launches.unlink(missing_ok=True)
+
+    options: dict[str, Any] = {}
+    if spec and spec != read_json(folder.spec_json):
+        options["spec"] = spec
+    if fenced:
+        options["fenced"] = fenced
+    if read_state(folder) not in FINAL:  # it was interrupted
+        options["relaunched"] = True
+    request_resume(folder, options | rollback)
