@@ -3,9 +3,16 @@
 Only the job state machine modifies it, and it contains no decision logic. Rank heartbeats (phase, step, age) stay in
 the coordinator's node table and never enter the machine.
 
-Start with `Job`, at the end. It has a `Member` for each node, an `AttemptRecord` for each attempt, an `Incident` for
-each fault, and one `BudgetUsage`. Times are *machine time*: seconds since the journal's first event. To *quarantine* a
-batch or sample is to leave it out of later attempts, and that is *lifted* if the error comes all the same.
+`Job`, at the end, holds all the other records. The main ones are:
+
+    Job
+        nodes          a Member for each node
+        attempts       an AttemptRecord for each attempt, with a NodeAssignment for each of its nodes
+        incidents      an Incident for each fault
+        pending_stop   the PendingStop, while the job is being stopped or restarted on request
+        spent          the BudgetUsage, by which the next restart is decided
+
+Times are *machine time*: seconds since the journal's first event.
 """
 
 import math
@@ -494,7 +501,8 @@ class BudgetUsage:
     without_progress: int = 0
     """Failed attempts in a row that went no further than an earlier one."""
 
-    # What is needed to recognize a repeated failure or bad data (*poison*).
+    # What is needed to recognize a repeated failure or bad data (*poison*). To *quarantine* such data is to leave it
+    # out of later attempts.
     same_as: str = ""
     """The signature of the last failure."""
     batch_strikes: dict[str, int] = field(default_factory=dict)
@@ -608,7 +616,9 @@ class Job:
     It is 40 if zrun has skipped step 41 for bad data, and the error has then proved to be a bug.
     """
     quarantined: list[str] = field(default_factory=list)
+    """The batches and samples that later attempts leave out."""
     quarantine_lifted: list[str] = field(default_factory=list)
+    """Those that are used again, because the error has come without them too."""
     setup_done: dict[str, str] = field(default_factory=dict)
     """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
 
