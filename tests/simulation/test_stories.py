@@ -12,7 +12,7 @@ from zrun.core.ids import JobId
 from zrun.core.states import JobState
 from zrun.decisions.actions import Action, PublishState
 from zrun.decisions.events import Event, NodeHeard
-from zrun.decisions.job import end, orders, start
+from zrun.decisions.job import end, orders, running, start
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.membership import leases, nodes, reports, silence
 from zrun.decisions.job.recovery import faults
@@ -197,7 +197,7 @@ def test_nodes_that_were_in_touch_all_the_time_are_not_waited_for_when_another_o
 
 
 def test_an_incident_that_is_never_closed_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(start, "record_recovery", lambda _turn, _words: None)
+    monkeypatch.setattr(running, "record_recovery", lambda _turn, _words: None)
     monkeypatch.setattr("zrun.decisions.job.context.EventContext.close_incident", lambda _turn, _words: None)
     assert "still open" in caught()
 

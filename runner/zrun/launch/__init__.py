@@ -22,6 +22,7 @@ Choosing the run:
     job_file.py             compares a job file with earlier runs; job_file_record.py stores what that needs
     same_command.py         the same for a command, with command_record.py
     identity/               says when two commands are the same
+    repeats/                compares a repeated launch with what its earlier runs have left
 
 The launches below a command, such as the torchrun lines of a shell script:
 

@@ -1,23 +1,13 @@
 """Decides what one launch of a command does: it resumes its run, starts over, or is passed over.
 
-A shell script may launch several trainings in turn. If it is preempted in the third and is given again, the first two
-must not train again, and the third must resume. The takeover process (cli/takeover.py) makes a CommandPart for each
-launch to decide that.
-
-Terms:
-
-    the command   that shell script
-    pass over     to skip a launch, because the results of its earlier run still stand
-    family        all runs that have the launch's name, among which its own earlier runs are
-    twins         runs whose launches cannot be told apart, so that none is safe to resume or to pass over
-    host          the job that runs the command, if the command runs as a job
-    record        a file in a run's directory that says which launch has used the run, and what it has saved
+A shell script, the *command*, may launch several trainings in turn. If it is preempted in the third and is given again,
+the first two must be skipped, or *passed over*, and the third must resume. The takeover process (cli/takeover.py) makes
+a CommandPart for each launch to decide that.
 
 Each launch is a separate process, so the launches of one command share named lists in its CommandFolder. `notes(name)`
 reads a list. `note(name, value)` appends to it, and returns the entries that were there before.
 """
 
-import math
 import os
 import re
 from collections.abc import Callable
@@ -37,7 +27,6 @@ from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.launch import (
-    command_record,
     finished_launches,
     launch_command,
     launch_environment,
@@ -45,12 +34,13 @@ from zrun.launch import (
     launch_record,
     runs,
 )
-from zrun.launch.choice import PastRun
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.observer import RunObserver
-from zrun.launch.same_command import Command, mark_twins
+from zrun.launch.repeats.passing_over import PassRules
+from zrun.launch.repeats.run_search import RunSearch
+from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
@@ -85,6 +75,7 @@ class CommandPart(RunObserver):
         """How many launches the command has made before this one. The call also counts this one."""
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
+        """The job that runs the command, if the command runs as a job."""
 
         invocation = launch_command.describe(spec, context, folder.started_at())
         # Name the launch after its script. But if the command has just written the script, and stores no results under
@@ -97,6 +88,7 @@ class CommandPart(RunObserver):
         name = self._numbered_name(position) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
+        """The runs that have the launch's name, among which its own earlier runs are."""
         # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
         is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
         self._matcher = LaunchCommand(
@@ -112,19 +104,15 @@ class CommandPart(RunObserver):
             used=frozenset(Path(record).parent.name for record in folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
         )
-        """Compares this launch with earlier runs, in the same way as for a command that the user has typed.
-
-        `own_runs()` lists the exact matches. `see(folder)` returns any run as a PastRun, whose `match` says how its
-        arguments and variables differ (None if it is unrelated), and whose `edited` lists the files changed since.
-        """
+        """Compares this launch with earlier runs, in the same way as for a command that the user has typed."""
 
         # Find the run that it had last time, and the one that `--resume` gives it.
-        self._last_run = self._find_last_run() if self.is_first else None
+        self._last_run = self._search().find_last_run() if self.is_first else None
         if self._was_begun_by_this_command():
             options = {name: value for name, value in context.options.items() if name not in _FIRST_ATTEMPT_OPTIONS}
             self._context = replace(context, options=options)
             self._matcher = replace(self._matcher, fresh=False)
-        self._requested_run = self._find_requested_run() if self.is_first else None
+        self._requested_run = self._search().find_requested_run(self._last_run) if self.is_first else None
         self.spec = self._assign_name_and_dir(self._matcher.spec, position)
 
     # The launch's name, and its earlier runs
@@ -150,80 +138,26 @@ class CommandPart(RunObserver):
         """Return this node's record of the launch that has used the run in `folder`, if there is one."""
         return finished_launches.find_earlier(folder, self._node, self._matcher.old_command)
 
-    def _find_last_run(self) -> PastRun | None:
-        """Return the newest run of this very launch. Prefer one whose code and settings files are unchanged."""
-        self._mark_twins_of_old_releases()
-        own_runs = self._matcher.own_runs()
-        for run in own_runs:
-            if not run.edited:
-                return run
-        return own_runs[0] if own_runs else None
-
-    def _mark_twins_of_old_releases(self) -> None:
-        """Mark the matching runs of releases up to 0.4.0 as twins, if this launch could be any of them.
-
-        Those releases told equal launches apart only by their numbers. Their records are those without a `caller`.
-        """
-        launches = {
-            run.folder: earlier for run in self._matcher.own_runs() if (earlier := self._read_earlier(run.folder))
-        }
-        old_launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
-        if len({earlier.record.number for earlier in old_launches.values()}) > 1:
-            mark_twins(old_launches)
+    def _search(self) -> RunSearch:
+        return RunSearch(
+            matcher=self._matcher,
+            family=self._family,
+            number=self._number,
+            options=self._context.options,
+            command_folder=self._command_folder,
+            read_earlier=self._read_earlier,
+        )
 
     def _was_begun_by_this_command(self) -> bool:
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
         return self._last_run is not None and self.host is not None and self._last_run.job in read_launches(self.host)
-
-    def _find_requested_run(self) -> RunFolder | None:
-        """Return the run that `--resume` gives to this launch, if any."""
-        job = self._context.options.get("resume")
-        # `job` is None without the option, empty for a bare `--resume`, and an id for `--resume=JOB`.
-        if job is None:
-            return None
-        if job:
-            return self._find_by_requested_id(job)
-        last = self._last_run or self._find_only_similar()
-        if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
-            return None
-        return last.folder
-
-    def _find_only_similar(self) -> PastRun | None:
-        """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
-        family_runs = [self._matcher.see(folder) for folder in self._family]
-        similar = [run for run in family_runs if run.match and not run.match.other_arguments]
-        return similar[0] if len(similar) == 1 and similar[0].job not in self._matcher.used else None
-
-    def _find_by_requested_id(self, job: str) -> RunFolder | None:
-        """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
-
-        Every launch of the command sees the option. In a sweep over `--lr 0.1` and `--lr 0.2`, where JOB is the second
-        run, the first launch leaves JOB alone, because its own run fits it better.
-        """
-
-        def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
-            """Return a sort key that prefers few differences, then unedited files, then the same position."""
-            run = self._matcher.see(folder)
-            earlier = self._read_earlier(folder)
-            # The position only breaks ties, because it changes whenever a sweep skips a member.
-            has_other_position = earlier is None or earlier.record.number != self._number
-            return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
-
-        unused_runs = {str(folder.job): folder for folder in self._family if folder.job not in self._matcher.used}
-        if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
-            return None
-        # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
-        if self._matcher.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self._context.options:
-            return None
-        is_taken = bool(self._command_folder.note("resumed"))  # only the first launch to get here has the run
-        return None if is_taken else unused_runs[job]
 
     def _find_own_run(self) -> RunFolder | None:
         """Return the earlier run whose name and checkpoint folder this launch keeps, if there is one."""
         if self._requested_run is not None:
             return self._requested_run
         last = self._last_run
-        if last and last.match and not last.match.has_twin:
+        if last and last.match and not last.match.has_twin:  # a twin is another run that fits equally well
             return last.folder
         if self._matcher.named and self._family:  # `--name` identifies the run
             return self._family[0]
@@ -271,16 +205,17 @@ class CommandPart(RunObserver):
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
         last = self._read_earlier(run.folder)
-        if last is None or not self._continues_command_of(last):
+        rules = PassRules(self._matcher, self._context.options, self._command_folder)
+        if last is None or not rules.continues_command_of(last):
             return False
 
         # These are the result files that no longer hold what the launch wrote to them.
         lost_results = launch_output.lost_results(last.record.results)
-        if obstacle := self._find_reason_to_rerun(run, last) or self._find_overwritten(lost_results):
+        if obstacle := rules.find_reason_to_rerun(run, last) or rules.find_overwritten(lost_results):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
-        if self._resumes_after_success(last):
+        if rules.resumes_after_success(last):
             self._say(f"zrun: {run.job} has SUCCEEDED; there is nothing to resume (leave out --resume to start over)")
             if edited := run.edited:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
@@ -294,59 +229,6 @@ class CommandPart(RunObserver):
         # The command may read the launch's output, as with `| tee`. So the old logs are printed to redirected streams.
         launch_output.print_again(run.folder, self._context.host_pid)
         return True
-
-    def _continues_command_of(self, last: EarlierLaunch) -> bool:
-        """Whether this command continues the one that made the earlier launch, as opposed to starting over."""
-        slurm = self._matcher.slurm
-        previous_slurm = runs.read_slurm_job(last.folder)
-        if slurm is not None and previous_slurm is not None and slurm.requeued_since(previous_slurm):
-            return True
-
-        options = self._context.options
-        if "step" in options:  # going back to a step continues even a command that has succeeded
-            return True
-        return "fresh" not in options and ("resume" in options or last.is_of_interrupted_command())
-
-    def _resumes_after_success(self, last: EarlierLaunch) -> bool:
-        """Whether `--resume` is given to a command that has succeeded, as by the spare jobs in a chain of Slurm jobs.
-
-        Neither an edit nor another temporary folder is then a reason to train over the finished results.
-        """
-        options = self._context.options
-        return "resume" in options and "step" not in options and last.is_of_succeeded_command()
-
-    def _find_reason_to_rerun(self, run: PastRun, last: EarlierLaunch) -> str:
-        """Return why the finished launch must run again, or "" if its results can stand."""
-        record = command_record.read(run.folder.root)
-        differences = self._matcher.compare(record) if record else None
-        resumes_after_success = self._resumes_after_success(last)
-        # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
-        if record is None or differences is None or (differences.has_moved and not resumes_after_success):
-            return "it now names another place"
-        if record.has_twin:
-            return "its command made this very launch several times"
-        # This launch may read what an earlier one saves. `finish` notes "trained" when a launch has saved new files.
-        if self._command_folder.notes("trained") or (resumes_after_success and self._follows_newer_results(last)):
-            return "an earlier launch has run again"
-        if not resumes_after_success and (edited := run.edited):
-            return f"{edited[0]} was edited"
-        return last.obstacle()
-
-    def _follows_newer_results(self, last: EarlierLaunch) -> bool:
-        """Whether a launch that precedes this one in the command has run again, and saved, since `last` ended."""
-        folders = (RunFolder(Path(record).parent) for record in self._command_folder.notes("records"))
-        return any(last.has_ended_before(folder) and finished_launches.saved_files(folder) for folder in folders)
-
-    def _find_overwritten(self, lost: list[str]) -> str:
-        """Name a result file that this command has overwritten, as a reason to run the launch again.
-
-        A command that truncates a table of results expects each launch to add its row.
-        """
-        for file in lost:
-            with suppress(OSError):
-                if Path(file).stat().st_mtime >= self._command_folder.started_at():
-                    return f"this command has overwritten {file}"
-        return ""
 
     def is_passed_over(self) -> bool:
         """On a further node, whether the first has noted a pass that this node has not followed yet."""
@@ -365,7 +247,7 @@ class CommandPart(RunObserver):
         self._adopt_record(earlier.path)
         self._say(f"zrun: passing over this launch: {earlier.folder.job} has finished it, and its saves are there")
 
-    # The record
+    # The record: a file in the run's directory that says which launch has used the run, and what it has saved
 
     def uses(self, folder: RunFolder) -> None:
         """Record this launch in its run, and in its host."""

@@ -1,26 +1,19 @@
 """Compares the launch of a job file with the earlier runs of its name, so that `choose_run` can pick one to continue.
 
-A user who edits the file usually wants to continue the same training with a change. One who passes other arguments
-usually wants another training, as in a sweep. So does one whose edit replaces the script, a settings file or the output
-folder.
-
-Other arguments may be harmless, but only the script can tell. The launch starts a new run, which leaves the old one
-untouched. If Trainer or Lightning then begins the old run's training, a rank ends the new run, and the launch continues
-the old one (formats/other_runs.py). The new run is then said to have *given way* to the old one.
-
 `JobFile` is the launch. Its caller uses `choose`, prepares the chosen run, and then calls `record`. `JobFileRun` is one
-earlier run, and its `relation` is the result of the comparison. Typical cases are:
+earlier run, and its `relation` says whether the launch is the same training:
 
     SAME      `zrun launch job.yaml` once more
     CHANGED   the same command, after the learning rate was edited in job.yaml
     OTHER     `zrun launch job.yaml -- --lr 0.2`, or job.yaml now names another script
 
+Other arguments may be harmless, but only the script can tell. So the launch starts a new run. If Trainer or Lightning
+then begins the old run's training, the new run *gives way*: it ends, and the launch continues the old one.
+
 With `--on slurm`, the launch happens at least twice: first as the *submission*, which creates the run and calls sbatch,
 and then in each allocation.
 """
 
-import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -29,15 +22,14 @@ from pathlib import Path
 from zrun.client import slurm_queue, slurm_record
 from zrun.client.slurm_record import Submission
 from zrun.client.slurm_standing import Phase, Standing
-from zrun.client.stored import StoredSpec, read_launches, read_spec, read_state, read_verdict
-from zrun.core import sources
+from zrun.client.stored import StoredSpec, read_spec, read_state, read_verdict
 from zrun.core.host.trust import why_foreign
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.formats import other_runs
-from zrun.launch import finished_launches, job_file_record, runs, slurm_runs
+from zrun.launch import runs, slurm_runs
 from zrun.launch.choice import (
     LaunchRequest,
     Relation,
@@ -49,9 +41,10 @@ from zrun.launch.choice import (
     runs_of_task,
 )
 from zrun.launch.identity.job_changes import list_changes
-from zrun.launch.identity.values import Identity
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.past_runs import StoredRun
+from zrun.launch.repeats.additions import AdditionChanges
+from zrun.launch.repeats.used_files import UsedFiles
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import JobSpec
 
@@ -153,6 +146,8 @@ class JobFileRun(StoredRun):
 
     job_file: JobFile
 
+    # What Slurm says of the run
+
     @cached_property
     def standing(self) -> Standing | None:
         """The status of the Slurm job that occupies the run, so that this launch cannot have it; None if it is free."""
@@ -192,6 +187,8 @@ class JobFileRun(StoredRun):
         is_of_other_task = record["job"].partition("_")[2] != self.job_file.task
         return is_of_other_task or self.standing is None
 
+    # How the launch compares with it
+
     @cached_property
     def relation(self) -> Relation:
         """Whether this launch repeats the run's training, changes it, or is another one."""
@@ -212,51 +209,35 @@ class JobFileRun(StoredRun):
     @cached_property
     def differences(self) -> str:
         changes = list_changes(self._spec, self.job_file.spec)
-        changes += [f"another value of {name}" for name in sorted(self._changed_in_shell)]
+        changes += [f"another value of {name}" for name in sorted(self._additions.changed_in_shell)]
         return ", ".join(changes)
 
-    @cached_property
+    @property
     def output_folder(self) -> str:
         """The output folder of Trainer or Lightning; "" for any other script."""
-        return next((path for path, kind in self._sources.items() if kind == sources.OUTPUT), "")
+        return self._files.output_folder
 
     @property
     def has_other_additions(self) -> bool:
-        """Whether the run was launched with other arguments, or other values of variables that select a training.
+        """Whether the run was launched with other arguments, or other values of variables that select a training."""
+        return self._additions.select_other_training()
 
-        Whether a changed variable selects a training depends on where it comes from:
+    def _has_replaced_file(self) -> bool:
+        """Whether an edit of the job file has replaced the run's script, a settings file or its output."""
+        old_additions = self._additions.old
+        inserted = old_additions.inserted if old_additions else frozenset()
+        return self._files.has_replaced_file(self._spec, self.job_file.spec, inserted)
 
-            passed       `-e LR=0.1`         yes, unless zrun knows all the run's code, and none of it mentions LR
-            referenced   `$LR` in job.yaml   yes, if the file had that reference both times
-            inherited    `export LR=0.1`     only under Trainer or Lightning, and if the run's code mentions LR
-        """
-        old_additions = self._additions
-        if old_additions is None:
-            return False
-        new_additions = self.job_file.additions
-        if self._has_other_arguments(old_additions):
+    def _has_shared_output(self) -> bool:
+        """Whether the run is known to save outside its own directory, where a second job might save too."""
+        run_checkpoints = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
+        # "another" stands for a new run's directory. A relative `checkpoint.dir` thus gives two different places.
+        launch_checkpoints = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
+        _, saves = self._files.inputs_and_saves()
+        if str(run_checkpoints) == str(launch_checkpoints):
             return True
-
-        passed = self._changed_variables & (old_additions.passed | new_additions.passed)
-        knows_all_code = bool(self._sources) and self.job_file.spec.run[0].endswith(".py")
-        if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
-            passed = runs.mentioned_variables(self.folder, passed)
-        referenced = self._changed_variables & old_additions.referenced & new_additions.referenced
-        if passed or referenced:
-            return True
-
-        # An inherited variable may have changed without the user's intent. So it starts a new run only under Trainer or
-        # Lightning, where that run can still give way to this one.
-        return bool(self.output_folder and self._changed_in_shell)
-
-    def _has_other_arguments(self, old_additions: JobFileRecord) -> bool:
-        """Whether the command line adds other words than it did for the run, such as those after `--`."""
-        # An Identity holds a launch's settings, words and variables. These two get only the words. The run has stored
-        # digests that are salted with its id, so `hidden` turns the new words into such digests too.
-        new_arguments = Identity("", self.job_file.additions.identity.words).hidden(self.folder.job)
-        old_arguments = Identity("", old_additions.identity.words)
-        differences = new_arguments.compare(old_arguments)  # None if the number of words differs
-        return differences is None or bool(differences.words)
+        # `saves` has only files outside the run directory. One in `checkpoint.dir` is safe, since that has changed.
+        return any(not file.is_relative_to(str(run_checkpoints)) for file in saves)
 
     @cached_property
     def _spec(self) -> StoredSpec:
@@ -269,101 +250,10 @@ class JobFileRun(StoredRun):
             return decode(StoredSpec, submission["spec"])
         return read_spec(self.folder)
 
-    def _has_shared_output(self) -> bool:
-        """Whether the run is known to save outside its own directory, where a second job might save too."""
-        run_checkpoints = parse_location(self._spec["checkpoint"]["dir"], self.folder.root)
-        # "another" stands for a new run's directory. A relative `checkpoint.dir` thus gives two different places.
-        launch_checkpoints = parse_location(self.job_file.spec.checkpoint.dir, self.job_file.runs_dir / "another")
-        _, saves = self._used_files()
-        if str(run_checkpoints) == str(launch_checkpoints):
-            return True
-        # `saves` has only files outside the run directory. One in `checkpoint.dir` is safe, since that has changed.
-        return any(not file.is_relative_to(str(run_checkpoints)) for file in saves)
+    @cached_property
+    def _files(self) -> UsedFiles:
+        return UsedFiles(self.folder)
 
     @cached_property
-    def _additions(self) -> JobFileRecord | None:
-        """What the command line and the shell had added for the run; None if it has no record of that."""
-        return job_file_record.read(self.folder)
-
-    @cached_property
-    def _sources(self) -> dict[str, str]:
-        """The digests of the code and settings that the run has read, by path. OUTPUT marks its output folder."""
-        # Rank 0's record is taken for the whole job.
-        return sources.read(sources.locate(self.folder.root, 0))
-
-    @cached_property
-    def _changed_variables(self) -> set[str]:
-        if self._additions is None:
-            return set()
-        now = self.job_file.additions.identity.hidden(self.folder.job)
-        return set(now.changed_variables(self._additions.identity))
-
-    @cached_property
-    def _changed_in_shell(self) -> set[str]:
-        """The variables that the ranks inherit with another value, and that the job's own code mentions."""
-        if self._additions is None:
-            return set()
-        in_both = self._additions.identity.variables.keys() & self.job_file.additions.identity.variables.keys()
-        inherited = in_both - self.job_file.spec.env.keys()
-        return runs.mentioned_variables(self.folder, self._changed_variables & inherited)
-
-    def _has_replaced_file(self) -> bool:
-        """Whether an edit has taken away the name of the run's script, of a settings file or of its output.
-
-        An edit from `--config small.yaml` to `--config large.yaml` counts if the run has read small.yaml, and that file
-        still exists. One from `--lr 0.1` to `--lr 0.2` counts only with an output folder such as out/lr-0.1.
-        """
-        old_spec = self._spec
-        spec = self.job_file.spec
-        # Leave out the words that the job file did not spell out, since no edit can have removed them.
-        inserted = self._additions.inserted if self._additions else frozenset()
-        literal_words = [word for position, word in enumerate(old_spec["run"]) if position not in inserted]
-        old_values = _values([*literal_words, *old_spec["env"].values()])
-        new_values = _values([*spec.run, *spec.env.values()])
-
-        new_paths = {_locate(spec.workdir, value) for value in new_values}
-        inputs, saves = self._used_files()
-        for value in old_values - new_values:
-            path = _locate(spec.workdir, value)
-            # The same path is only spelled differently now, or it is the working directory or a folder above that.
-            if path in new_paths or Path(spec.workdir).is_relative_to(path):
-                continue
-            # A shell script counts as used, although the ranks have no record of reading it.
-            is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
-            if is_used and path.exists():  # otherwise it was only renamed
-                return True
-            # The value may be a part of the output folder's name, unless the job still names that folder outright.
-            if Path(self.output_folder) not in new_paths and self._is_output_named_after(value):
-                return True
-        return False
-
-    def _used_files(self) -> tuple[set[Path], set[Path]]:
-        """Return the code and settings that the run and its launches have read, and what their scripts have saved."""
-        launches = [RunFolder(self.folder.root.parent / job) for job in read_launches(self.folder)]
-        inputs: set[Path] = set()
-        saves: set[Path] = set()
-        for folder in (self.folder, *launches):
-            inputs.update(map(Path, sources.read(sources.locate(folder.root, 0))))
-            files = map(Path, finished_launches.saved_files(folder))
-            saves.update(file for file in files if not file.is_relative_to(folder.root))
-        return inputs, saves
-
-    def _is_output_named_after(self, value: str) -> bool:
-        """Whether the path of the run's output folder contains this value.
-
-        A script may build its folder from an argument, as in out/lr-0.1. After a match by chance, the new run can still
-        give way to this one.
-        """
-        name = self.output_folder.removeprefix(self.job_file.spec.workdir)
-        # The value must not be a piece of a longer number: 0.1 is in `lr-0.1`, but not in `lr-0.15`.
-        is_part = re.search(rf"(?<![\d.]){re.escape(value)}(?![a-zA-Z\d.])", name)
-        return bool(is_part) and Path(self.output_folder).exists()
-
-
-def _values(words: Sequence[str]) -> set[str]:
-    """Return the words without any `key=` in front."""
-    return {word.rpartition("=")[2] for word in words} - {""}
-
-
-def _locate(workdir: str, value: str) -> Path:
-    return Path(os.path.normpath(Path(workdir, value)))
+    def _additions(self) -> AdditionChanges:
+        return AdditionChanges(self.folder, self._files, self.job_file.spec, self.job_file.additions)

@@ -11,7 +11,7 @@ from tests.support.golden.failures import first
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves import history
-from zrun.restart.resume import call_matching, failed_restores
+from zrun.restart.resume import call_history, call_matching, failed_restores
 from zrun.restart.resume.settings import SHAPES
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.state.resize.resizer import Resizer
@@ -26,7 +26,7 @@ def up_to(ledger, event):
 
 @each_release("failed-stream")
 def test_a_checkpoint_of_trainer_has_its_ranks_and_its_position_in_samples(ledger):
-    (training,) = call_matching.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.replay(ledger.earlier(), rank=0)
     entry = training.checkpoints[-1]
     resizer = Resizer(MagicMock())
     resizer.load(entry["samples"], entry["samples"]["step"])
@@ -36,7 +36,7 @@ def test_a_checkpoint_of_trainer_has_its_ranks_and_its_position_in_samples(ledge
 
 @each_release("records-resized")
 def test_a_training_is_recognized_with_other_shards(ledger):
-    (training,) = call_matching.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.replay(ledger.earlier(), rank=0)
     call = replace(training.call, signature="other", settings=training.call.settings | {SHAPES: "other"})
     assert call_matching.follow_edits(call, [training]) == training.call
 

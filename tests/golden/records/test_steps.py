@@ -12,7 +12,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.formats.batches import lookup
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, compare
-from zrun.restart.resume import call_matching
+from zrun.restart.resume import call_history
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.step_recorder import StepRecorder
@@ -36,7 +36,7 @@ def test_a_streams_batch_has_its_number_and_the_digest_of_its_content(run):
 
 @each_release("failed-stream")
 def test_a_checkpoint_of_trainer_has_its_position_in_the_stream(ledger):
-    (training,) = call_matching.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.replay(ledger.earlier(), rank=0)
     position = checkpoint_positions.load(SimpleNamespace(id=training.id, gather=lambda value: [value]), 16)
     assert (position["epoch"], position["reader"]["batches"]) == (0, 16)
     assert position["reader"]["streams"][0]["position"] == 17  # Accelerate reads one batch ahead

@@ -13,7 +13,8 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot import merge
-from zrun.state.snapshot.index import SnapshotKey, build_index
+from zrun.state.snapshot.contents import SnapshotKey
+from zrun.state.snapshot.index import build_index
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.watch.objects.shards import Replication, Shard

@@ -83,7 +83,7 @@ class StepLoopSkipper(Skipper):
     """Finds the saved pass of the innermost loop, whose header may also read from DataLoaders and Python generators.
 
     A DataLoader is moved to its saved position at the header's first read from it. But `enumerate(loader)` must still
-    count up to 40. So the loader first serves a stand-in for each batch that was read before the save.
+    count up to 40. So the loader first serves a placeholder, or *stand-in*, for each batch from before the save.
 
     A generator, such as `prefetch(loader)`, simply runs again. The generators that feed the loop, its `feeders`, are
     found by tracing the header. Their integer variables, or `counters`, tell how far they have come.
@@ -149,11 +149,7 @@ class StepLoopSkipper(Skipper):
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
         elif saved.feeding:  # such as `prefetch(loader)`
-            # The saved pass normally comes with the last stand-in. But an iterator that spans epochs also has stand-ins
-            # for the earlier epochs, which this loop will not use up. Then only the generators' counters can tell.
-            has_counters = any(variables for _offset, variables in saved.counters)
-            is_told_by_counters = self._spans_epochs and has_counters and counters_agree
-            is_saved = has_all_loaders and (served_all_stand_ins or is_told_by_counters)
+            is_saved = has_all_loaders and (served_all_stand_ins or (counters_agree and self._relies_on_counters()))
         else:  # such as a list of batches, or a generator
             is_saved = digest == self._saved_digest and counters_agree
             if is_saved and not self._is_told_by_feeders(self.feeders):
@@ -161,12 +157,22 @@ class StepLoopSkipper(Skipper):
         if not is_saved:
             return False
 
+        # This is the saved pass, so everything else must be as it was at the save.
         if not has_all_loaders or not counters_agree:
             raise self._other_items()
         # Only the last stand-ins are the true batches, so the item can be compared only once all were served. In any
         # case, the caller will replace it by the saved item.
         self.has_other_item = served_all_stand_ins and digest != self._saved_digest
         return True
+
+    def _relies_on_counters(self) -> bool:
+        """Return whether the generators' counters must identify the saved pass, although the header reads a loader.
+
+        The saved pass normally comes with the last stand-in. But an iterator that was made before the loop over the
+        epochs also has stand-ins for the earlier epochs, which this loop will not use up.
+        """
+        has_counters = any(variables for _offset, variables in self._loaded.facts.counters)
+        return self._spans_epochs and has_counters
 
     def _is_told_by_feeders(self, feeders: Feeders) -> bool:
         """Return whether the generators' variables tell equal items apart, so that a match can be trusted.

@@ -25,7 +25,7 @@ from zrun.restart.child_saves.description import Description
 from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weights
 from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.file_events import Operation, real_path
+from zrun.restart.script_saves.file_events import Operation, event_of, real_path
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.steps.training import training_of
@@ -199,7 +199,7 @@ class _Writer:
 
     def _audit(self, name: str, arguments: tuple[Any, ...]) -> None:
         """Follow a Python audit event: preserve what it destroys, and enter a rename or a removal."""
-        if self._preserver.is_busy or (event := hooks.event_of(name, arguments)) is None:
+        if self._preserver.is_busy or (event := event_of(name, arguments)) is None:
             return
 
         if event.operation is Operation.WRITE:

@@ -4,13 +4,13 @@ A script may train several times (stages, folds), skip what it has finished, and
 time of day. Resuming another training's checkpoint would be silently wrong, so an ambiguous match is no match.
 
 Earlier attempts have recorded their calls and checkpoints in the *ledger*, the job's log of saves. TrainingIdentity
-reads them with `replay`, adjusts the new call with `follow_edits`, and then asks `match`.
+reads them with call_history.py, adjusts the new call with `follow_edits`, and then asks `match`.
 """
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from zrun.core.strings import moments
 from zrun.formats.script_saves.ledger import Entry
@@ -66,65 +66,6 @@ class TrainingRecord:
     """The checkpoint that the script asked for in the first attempt."""
 
 
-class _PathOwner(NamedTuple):
-    """The training that has saved to a path last."""
-
-    training: TrainingRecord
-    first_valid_index: int
-    """In its `checkpoints`, the path's entries before this index are superseded by a later save."""
-
-
-def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
-    """Return the trainings in which `rank` was the framework's rank 0, from these events of the ledger:
-
-        training, trained   a call has begun, or has returned
-        settings            its optimizers have these settings
-        saving, saved       the write of a checkpoint has begun, or has ended
-        rolled-back         the job has gone back to an earlier step, so the checkpoints so far no longer count
-
-    A path belongs to the training that has saved to it last.
-    """
-    trainings: dict[str, TrainingRecord] = {}
-    owners: dict[str, _PathOwner] = {}
-    for entry in entries:
-        if entry["event"] == "training" and entry["rank"] == rank:
-            call = Call(**entry["call"])
-            if entry["id"] not in trainings:
-                trainings[entry["id"]] = TrainingRecord(entry["id"], call, started_from=call.requested)
-            trainings[entry["id"]].call = call
-            trainings[entry["id"]].settings |= call.settings
-        elif (training := trainings.get(entry.get("id", ""))) is None:
-            continue
-        elif entry["event"] == "settings":
-            training.settings |= entry["settings"]
-        elif entry["event"] == "trained":
-            training.finished = True
-        elif entry["event"] == "rolled-back":
-            training.finished = False
-            training.checkpoints = []
-            owners = {path: owner for path, owner in owners.items() if owner.training is not training}
-        elif entry["event"] in {"saving", "saved"}:
-            path = entry["path"]
-            if entry["event"] == "saved":
-                # A finished write supersedes all earlier entries for this path.
-                owners[path] = _PathOwner(training, first_valid_index=len(training.checkpoints))
-            elif path not in owners or owners[path].training is not training:
-                # A write that has only begun takes the path from another training, but supersedes none of our entries.
-                owners[path] = _PathOwner(training, first_valid_index=0)
-            training.checkpoints.append(entry)
-
-    for training in trainings.values():
-        training.checkpoints = list(_valid_checkpoints(training, owners))
-    return list(trainings.values())
-
-
-def _valid_checkpoints(training: TrainingRecord, owners: dict[str, _PathOwner]) -> Iterator[Entry]:
-    for index, entry in enumerate(training.checkpoints):
-        owner = owners.get(entry["path"])
-        if owner is not None and owner.training is training and index >= owner.first_valid_index:
-            yield entry
-
-
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
     """Return `call` as an earlier attempt recorded it, if its lines have moved or the number of ranks has changed."""
     call = _with_earlier_shards(call, earlier)
@@ -149,7 +90,13 @@ def _with_earlier_shards(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
 
 
 _EXACT_KEY: Final = ("directory", "site")
-_KEYS: Final = (_EXACT_KEY, ("directory",), ("timeless", "site"), ("site",), ())
+_KEYS: Final = (
+    _EXACT_KEY,
+    ("directory",),  # the call comes from another line, as from the script's branch for a resume
+    ("timeless", "site"),  # out/20250101-120000 has become out/20250101-130000
+    ("site",),  # the directory has a new name, such as a random one
+    (),  # only the signature is the same
+)
 """The attributes by which calls are matched, besides the signature, from the most specific to the least."""
 
 
@@ -172,13 +119,29 @@ def match(
         if matches:
             return _choose_among(matches, call, earlier, begun_ids, is_exact=key == _EXACT_KEY)
 
-    # No training has this signature. One whose hyperparameters were edited still has its line, model and directory.
+    return _find_edited(call, earlier, begun_ids), []
+
+
+def _find_edited(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
+    """Match a call whose hyperparameters the user has edited. It still has its line, its model and its directory."""
     edited = replaced(call, earlier, begun_ids)
-    if edited is not None:
-        has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
-        if has_same_model and edited.call.timeless == call.timeless:
-            return edited, []
-    return None, []
+    if edited is None:
+        return None
+    has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
+    return edited if has_same_model and edited.call.timeless == call.timeless else None
+
+
+def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
+    """Return the interrupted training whose place `call` takes, because it comes from the same line.
+
+    That holds only for a line that trains once. So the line must be in no loop of the script, and must have made just
+    one training. If it has made several, a library calls it repeatedly, as in a search for hyperparameters.
+    """
+    same_site = [training for training in earlier if training.call.site == call.site]
+    if len(same_site) != 1 or call.in_loop:
+        return None
+    training = same_site[0]
+    return None if training.finished or training.id in begun_ids else training
 
 
 def _choose_among(
@@ -264,19 +227,6 @@ def _has_renamed_directory(call: Call, training: TrainingRecord) -> bool:
     differs_only_in_numbers = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
     has_counter = differs_only_in_numbers and not any(map(_TIME.search, new_parts))
     return call.site == before.site and not (call.in_loop or has_counter)
-
-
-def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
-    """Return the interrupted training whose place `call` takes, because it comes from the same line.
-
-    That holds only for a line that trains once. So the line must be in no loop of the script, and must have made just
-    one training. If it has made several, a library calls it repeatedly, as in a search for hyperparameters.
-    """
-    same_site = [training for training in earlier if training.call.site == call.site]
-    if len(same_site) != 1 or call.in_loop:
-        return None
-    training = same_site[0]
-    return None if training.finished or training.id in begun_ids else training
 
 
 def is_same_folder(call: Call, before: Call, now: float) -> bool:

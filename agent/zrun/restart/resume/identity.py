@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from zrun.core.compat import StrEnum
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.resume import call_matching
+from zrun.restart.resume import call_history, call_matching
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.catalog import Catalog
 from zrun.restart.resume.run_check import RunCheck
@@ -68,7 +68,7 @@ class TrainingIdentity:
         begun_ids = _begun_ids.setdefault(self._tracker, set())
         self._run_check.begin()
 
-        earlier = call_matching.replay(self._tracker.entries, self._rank.rank)  # the earlier attempts' trainings
+        earlier = call_history.replay(self._tracker.entries, self._rank.rank)  # the earlier attempts' trainings
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier)
         self._call = call
@@ -113,7 +113,7 @@ class TrainingIdentity:
         if self._tracker is None or self._guard.disabled:
             return None
         begun_ids = _begun_ids[self._tracker]
-        earlier = {training.id: training for training in call_matching.replay(self._tracker.entries, self._rank.rank)}
+        earlier = {training.id: training for training in call_history.replay(self._tracker.entries, self._rank.rank)}
         state_owner = earlier.get(saved_id or "")
 
         # There is no state, or this attempt has reached its training, in this call or before.

@@ -10,7 +10,7 @@ from pathlib import Path
 from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.resume import call_matching, settings
+from zrun.restart.resume import call_history, settings
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 
 
@@ -22,7 +22,7 @@ def find_run_of(call: Call, optimizer_settings: Mapping[str, str], folder: RunFo
     for run in other_runs.take_offer(folder):
         # The other run's ledger, its log of trainings and saves, has a record of each such call.
         entries = Ledger(RunFolder(folder.root.parent / run.job).node(""), attempt=0, rank=0).read()
-        for training in call_matching.replay(entries, rank=0):
+        for training in call_history.replay(entries, rank=0):
             if training.finished or not _has_same_output(call, training):
                 continue
             # With `is_edited`, the new run differs only by an edit of the job file, so other settings are expected.

@@ -1,6 +1,7 @@
 """Describes one file operation of the script.
 
-hooks.py makes a FileEvent of each operation. The *tracker*, which records the script's saves, passes it to listeners.
+hooks.py reports each operation as a FileEvent, for which `event_of` translates Python's audit events. The *tracker*,
+which records the script's saves, passes it to listeners.
 """
 
 import os
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.ipc.injected_faults import Drill
-from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
 from zrun.formats.script_saves.kept_files import is_folder
 
 _NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
@@ -98,3 +99,58 @@ def real_path(name: Any) -> Path | None:
         return Path(os.path.realpath(os.fsdecode(name)))
     except (TypeError, ValueError, OSError):
         return None
+
+
+# Python's audit events
+
+_ENTRY_OPERATIONS: Final = {
+    "os.mkdir": Operation.MAKE_FOLDER,
+    "os.remove": Operation.REMOVE,
+    "shutil.rmtree": Operation.REMOVE_TREE,
+}
+"""The audit events that act on one directory entry."""
+
+
+def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
+    """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail."""
+    # `os.listdir()` without an argument reports None. The number of a descriptor is ignored.
+    file = "." if args[0] is None else args[0]
+    if not isinstance(file, str | bytes | os.PathLike):
+        return None
+    if name == "open":
+        # The arguments of this event are the path, the mode and the flags.
+        return _opening(os.fsdecode(file), args[2])
+    if name in {"os.listdir", "os.scandir"}:
+        return FileEvent(Operation.LIST, os.fsdecode(file))
+    if name == "os.rename":
+        # The arguments are the source, the target, and the dir_fd of each.
+        return _renaming(_resolve_entry(file, dir_fd=args[2]), _resolve_entry(args[1], dir_fd=args[3]))
+
+    path = _resolve_entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
+    return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
+
+
+def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
+    if source is None or target is None or source == target or not source.exists():
+        return None
+    return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)
+
+
+def _opening(name: str, flags: int) -> FileEvent | None:
+    if name.endswith((".py", ".pyc")):
+        return None
+    # Without these two flags, the file keeps its content.
+    if not flags & (os.O_TRUNC | os.O_EXCL):
+        return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
+    if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):
+        return None
+    return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))
+
+
+def _resolve_entry(name: Any, dir_fd: int | None = None) -> Path | None:
+    """Resolve all but the last component: renaming or deleting a symbolic link does not touch its target."""
+    path = Path(os.fsdecode(name))
+    if dir_fd is not None and dir_fd >= 0:
+        path = Path(f"/proc/self/fd/{dir_fd}", path)
+    parent = real_path(path.parent)
+    return parent / path.name if parent else None

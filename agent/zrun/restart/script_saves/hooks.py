@@ -1,7 +1,7 @@
 """Reports the script's file operations to the tracker.
 
-Python's audit events cover everything that is opened, renamed or deleted from Python. Writers and readers in native
-code (torch.save, safetensors) are reported by native_files.py.
+Python's audit events cover everything that is opened, renamed or deleted from Python, and file_events.py translates
+them. Writers and readers in native code (torch.save, safetensors) are reported by native_files.py.
 
 The *tracker* records the script's saves in the *ledger*, a log that later attempts read, and protects earlier saves.
 This module also creates the process's one tracker, and has the functions through which other code reaches it. They call
@@ -9,7 +9,6 @@ it under `tracker.guard`, which turns an error of zrun's into a warning, and `tr
 file operations from being reported.
 """
 
-import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -20,12 +19,11 @@ from zrun.core.errors import UnreadableError
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
-from zrun.formats.script_saves.file_types import kind_of_name
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files, own_errors
 from zrun.restart.script_saves.announcements import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
+from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.resume import Reload
 from zrun.watch.errors import failed_writes
@@ -35,12 +33,6 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
-_ENTRY_OPERATIONS: Final = {
-    "os.mkdir": Operation.MAKE_FOLDER,
-    "os.remove": Operation.REMOVE,
-    "shutil.rmtree": Operation.REMOVE_TREE,
-}
-"""The audit events that act on one directory entry."""
 _SESSION_UNWATCHED: Final = (
     "this Session runs in a process that the script has started, so its steps and hangs are not watched. "
     "Remove the spawn, and pass --nproc-per-node to zrun"
@@ -75,12 +67,6 @@ def _raise(error: Exception, _arguments: list[str]) -> None:
     raise error
 
 
-def _remember_write(event: FileEvent) -> None:
-    """Note the folder of each write, because the error of a write to an open file names no path."""
-    if event.operation is Operation.WRITE:
-        failed_writes.remember_folder(event.path.parent)
-
-
 def _install(patches: Patches, rank: RankContext) -> None:
     if not (folder := env.get(env.ATTEMPT_DIR)):
         return
@@ -110,6 +96,12 @@ def _install(patches: Patches, rank: RankContext) -> None:
     patches.listen(_audit)
 
 
+def _remember_write(event: FileEvent) -> None:
+    """Note the folder of each write, because the error of a write to an open file names no path."""
+    if event.operation is Operation.WRITE:
+        failed_writes.remember_folder(event.path.parent)
+
+
 def _repair_earlier_output(tracker: Tracker) -> None:
     """Clear up what a killed attempt may have left half done. `insist` and `retry` repeat a call after an I/O error."""
     # An output folder may still be renamed.
@@ -119,6 +111,24 @@ def _repair_earlier_output(tracker: Tracker) -> None:
     held_files.put_back_all(tracker.entries, tracker.rank.say)
     # The script's own save may have been cut off, and the script must not resume from it.
     reads.retry(tracker.handover.set_aside_unfinished)
+
+
+# File operations
+
+
+def report(event: FileEvent) -> None:
+    """Pass on an operation that raises no audit event."""
+    if (tracker := current()) is not None:
+        with tracker.guard, tracker.paused():
+            tracker.report(event)
+
+
+def _audit(name: str, args: tuple[Any, ...]) -> None:
+    if (tracker := current()) is not None:
+        # After these errors the operation itself fails, or another rank has just deleted the directory.
+        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+            if (event := event_of(name, args)) is not None:
+                tracker.report(event)
 
 
 # What other code tells or asks the tracker
@@ -187,65 +197,3 @@ def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
     if (tracker := current()) is not None and (path := real_path(checkpoint)):
         with tracker.guard, tracker.paused():
             tracker.resumption.expect(path, reload)
-
-
-# File operations
-
-
-def report(event: FileEvent) -> None:
-    """Pass on an operation that raises no audit event."""
-    if (tracker := current()) is not None:
-        with tracker.guard, tracker.paused():
-            tracker.report(event)
-
-
-def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if (tracker := current()) is not None:
-        # After these errors the operation itself fails, or another rank has just deleted the directory.
-        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
-            if (event := event_of(name, args)) is not None:
-                tracker.report(event)
-
-
-def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
-    """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail."""
-    # `os.listdir()` without an argument reports None. The number of a descriptor is ignored.
-    file = "." if args[0] is None else args[0]
-    if not isinstance(file, str | bytes | os.PathLike):
-        return None
-    if name == "open":
-        # The arguments of this event are the path, the mode and the flags.
-        return _opening(os.fsdecode(file), args[2])
-    if name in {"os.listdir", "os.scandir"}:
-        return FileEvent(Operation.LIST, os.fsdecode(file))
-    if name == "os.rename":
-        return _renaming(_resolve_entry(file, dir_fd=args[2]), _resolve_entry(args[1], dir_fd=args[3]))
-
-    path = _resolve_entry(file, args[-1] if len(args) > 1 else None)  # before Python 3.11, rmtree has no dir_fd
-    return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
-
-
-def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
-    if source is None or target is None or source == target or not source.exists():
-        return None
-    return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)
-
-
-def _opening(name: str, flags: int) -> FileEvent | None:
-    if name.endswith((".py", ".pyc")):
-        return None
-    # Without these two flags, the file keeps its content.
-    if not flags & (os.O_TRUNC | os.O_EXCL):
-        return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
-    if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):
-        return None
-    return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))
-
-
-def _resolve_entry(name: Any, dir_fd: int | None = None) -> Path | None:
-    """Resolve all but the last component: renaming or deleting a symbolic link does not touch its target."""
-    path = Path(os.fsdecode(name))
-    if dir_fd is not None and dir_fd >= 0:
-        path = Path(f"/proc/self/fd/{dir_fd}", path)
-    parent = real_path(path.parent)
-    return parent / path.name if parent else None

@@ -80,32 +80,40 @@ class Merge:
             raise CheckpointError(f"the script now sets it up as {_describe(new)}, not as {_describe(old)}")
 
         if _looks_handwritten(old) and _looks_handwritten(new):
-            edit = f"{path} starts as {new['number']} now, not as {old['number']}"
             is_changed_by_training = outline(saved) != old
-            if self._is_state_dict:
-                # The saved value always wins. That is expected of a counter, but is worth a report for a setting.
-                if not is_changed_by_training:
-                    self.overridden.append(edit)
-            elif is_changed_by_training:
-                self.overridden.append(edit)
-            else:
-                return live
+            edit = f"{path} starts as {new['number']} now, not as {old['number']}"
+            return self._merge_number(saved, live, edit, is_changed_by_training=is_changed_by_training)
+        return self._merge_entries(path, saved, old, new, live)
 
+    def _merge_number(self, saved: Any, live: Any, edit: str, *, is_changed_by_training: bool) -> Any:
+        """Choose between the saved value and the `live` number, which the user has edited."""
+        if self._is_state_dict:
+            # The saved value always wins. That is expected of a counter, but is worth a report for a setting.
+            if not is_changed_by_training:
+                self.overridden.append(edit)
+            return saved
+
+        if is_changed_by_training:
+            self.overridden.append(edit)
+            return saved
+        return live
+
+    def _merge_entries(self, path: str, saved: Any, old: dict[str, Any], new: dict[str, Any], live: Any) -> Any:
+        """Merge a dict key by key. Any other value is restored as it was saved."""
         entries = entries_of(saved)
         if entries is None or not ("entries" in old and "entries" in new and isinstance(live, dict)):
             return saved
 
         merged = copy(entries)
-        # Merge the keys that all three versions have, take those that the edit has added, and drop those it removed.
         for key, new_outline in new["entries"].items():
-            if key in old["entries"] and key in entries:
+            if key in old["entries"] and key in entries:  # all three versions have it
                 merged[key] = self.merged(
                     f"{path}[{key}]", entries[key], old["entries"][key], new_outline, live.get(key)
                 )
-            elif key not in old["entries"] and key not in entries and key in live:
+            elif key not in old["entries"] and key not in entries and key in live:  # the edit has added it
                 merged[key] = live[key]
         if not self._is_state_dict:
-            for key in old["entries"].keys() - new["entries"].keys():
+            for key in old["entries"].keys() - new["entries"].keys():  # the edit has removed it
                 merged.pop(key, None)
         return merged
 

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
-from pathlib import Path
 from typing import Any, Final
 
 import torch.distributed as dist
@@ -32,7 +31,7 @@ from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.resume import failed_restores, settings
-from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
+from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.identity import TrainingMatch
 from zrun.restart.resume.source import Saved
@@ -44,7 +43,8 @@ from zrun.state.attributes.attribute_state import AttributeState
 from zrun.state.components import rng
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.cache_policy import CachePolicy
-from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states, rejected_before
+from zrun.state.resume.state_offer import StateOffer
+from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states
 from zrun.state.saves.state_saver import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
@@ -57,8 +57,6 @@ from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
 
 _SESSION: Final = "zrun.state.session.session"
-_STATE: Final = Path("zrun")
-"""A placeholder path, under which zrun's state competes with the framework's checkpoints. Theirs are absolute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,18 +118,14 @@ class ManagedTraining(Saver):
 
         self.id = ""
         """Identifies this training across attempts."""
-        self._match = TrainingMatch.BEGINS
-        """How this training relates to the one whose state zrun has saved."""
-        self._accepted: Saved | None = None
-        """The state that `start` restores. None if the training does not resume from zrun's state."""
-        self._reason = NEWEST
-        """Why the accepted state is preferred to the framework's checkpoint."""
-        self._offered_step = 0
+        self._offer = StateOffer(self._context, self._sequence, checkpoints)
+        """Knows whether this training resumes from zrun's newest state, which is then `accepted`."""
         self._unclaimed_step: int | None = None
         """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
         self._restored_step: int | None = None
         """The job's step in the state that `start` has restored."""
         self._generators: dict[str, Any] | None = None
+        """The random generators' state right after the restore, until `restore_generators` applies it again."""
 
         self._state: TrainState | None = None
         self._attribute_state: AttributeState | None = None
@@ -140,7 +134,7 @@ class ManagedTraining(Saver):
         self._offset = 0
         """The job's step minus the framework's."""
         self._framework_saved = False
-        """Whether the framework has written a checkpoint of that step."""
+        """Whether the framework has written a checkpoint of `_framework_step`."""
         self._safe_points = 0
 
         self._report_ignored_resume()
@@ -181,55 +175,27 @@ class ManagedTraining(Saver):
                 "(Trainer) or ckpt_path (Lightning).",
             )
 
-    # Before the first step
+    # Choosing what to resume from
 
     def offer(self) -> Candidate | None:
         """Return zrun's newest state if this training continues it. Collective."""
         if self.active:
             with self.guard:
-                return self._offer()
+                return self._make_offer()
         return None
 
-    def _offer(self) -> Candidate | None:
-        """Have rank 0 compare this training with the one that saved the newest state, and act on the match."""
-        sequence = self._sequence
-        is_leader = self._context.rank == 0
-        ranks = sequence.open()
-        run_state = sequence.newest.run_state if sequence.newest is not None else {}
-        saved_training_id = run_state.get("training")
-
-        # `zrun resume --step` goes back to an older state, so the framework's checkpoints must not be chosen.
-        if (
-            is_leader
-            and saved_training_id == self._framework_checkpoints.id
-            and sequence.settings.rollback_step is not None
-        ):
-            self._framework_checkpoints.roll_back()
-
-        match = self._framework_checkpoints.match(saved_training_id) if is_leader else None
-        self.id, match = ranks.broadcast_from_rank_zero([self._framework_checkpoints.id, match])
+    def _make_offer(self) -> Candidate | None:
+        self.id, match = self._offer.compare_trainings()
         if match is None:
             self.step_aside("the training could not be identified")
             return None
-
-        self._match = TrainingMatch(match)
-        if saved_training_id == self.id and self._match is TrainingMatch.CONTINUES:
-            self._offered_step = run_state["step"]
-            return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
-        if self._match is TrainingMatch.REPEATS:  # it comes before the saved training, and is run again
+        if match is TrainingMatch.REPEATS:  # it comes before the saved training, and is run again
             self._stage = _ManagedStage.OFF
-        elif self._match is TrainingMatch.PRECEDES:  # it is new, but the saved training may yet be resumed
+            return None
+        if match is TrainingMatch.PRECEDES:  # it is new, but the saved training may yet be resumed
             self.step_aside("its saved state belongs to another training of this job")
-        elif is_leader and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
-            self._context.report_risk(
-                NOT_RESUMED,
-                f"a restart began a training that does not match the one that zrun saved at step {run_state['step']}",
-                "Keep the model and the learning rate the same in every attempt, and give each training of a script "
-                "its own output directory.",
-            )
-        elif is_leader and saved_training_id == self.id:  # the script asks for another starting point
-            reject_earlier_states()
-        return None
+            return None
+        return self._offer.make(self.id)
 
     def gather(self, value: Any) -> list[Any]:
         """Return every rank's JSON value. Collective."""
@@ -237,11 +203,9 @@ class ManagedTraining(Saver):
 
     def accept(self, reason: str) -> Saved:
         """Have `start` restore the state that `offer` has returned, and return its position."""
-        assert self._sequence.newest is not None
-        values = self._sequence.newest.run_state
-        self._accepted = Saved(values["step"], values["position"])
-        self._reason = reason
-        return self._accepted
+        return self._offer.accept(reason)
+
+    # Before the first step
 
     def start(
         self, build: Callable[[], TrainingParts], done: int, make_adapter: Callable[[], SaveAdapter] | None
@@ -258,40 +222,15 @@ class ManagedTraining(Saver):
             CheckpointError: If the state cannot be restored. zrun then restarts the attempt.
 
         """
-        if self._accepted is not None:
-            self._resume(self._accepted, build)
+        if self._offer.accepted is not None:
+            self._resume(self._offer.accepted, build)
         elif self.active:
             with self.guard:
                 self._adopt(build, done)
         if self.active and self._state is not None:
             with self.guard:
                 self._join_savers(self._state, make_adapter)
-        self._report_lost_state()
-
-    def _attach(self, build: Callable[[], TrainingParts]) -> tuple[TrainState, str]:
-        """Return the state and its strategy. Raises CheckpointError on every rank if any cannot build it."""
-        context = self._context
-        problem = None
-        state = TrainState()
-        strategy = ""
-        try:
-            parts = build()
-            streams = rng.RngState(context.settings.seed, context.rank)
-            state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
-            strategy = strategy_of(parts.model, parts.optimizers)
-            self._attribute_state = parts.attribute_state
-            if self._accepted is None:
-                # A trial, which sets `unsavable_reason` if an attribute cannot be saved.
-                parts.attribute_state.state_dict()
-                problem = parts.attribute_state.unsavable_reason
-        except Exception as error:
-            problem = describe_error(error)
-
-        if problems := self._sequence.open().problems(problem):
-            raise CheckpointError(next(iter(problems.values())))
-        self._saver.attach(state)
-        self._state = state
-        return state, strategy
+        self._offer.report_lost_state(is_saving=self.active)
 
     def _adopt(self, build: Callable[[], TrainingParts], done: int) -> None:
         """Begin to save the live state without a restore. The framework has completed `done` steps.
@@ -311,19 +250,14 @@ class ManagedTraining(Saver):
         self._move_to(done, done)
 
         # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
-        defers_claim = self._offered_step > done
+        defers_claim = self._offer.step > done
         if defers_claim:
             self._unclaimed_step = self._sequence.step
         self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not defers_claim)
         self._saver.save_initial(restored=None)
 
-    def _move_to(self, done: int, job_step: int) -> None:
-        """Align the two counts of steps, given that the framework has completed `done`."""
-        self._sequence.continue_after(job_step)
-        self._offset = self._sequence.step - done
-        self._framework_step = done
-
     def _resume(self, saved: Saved, build: Callable[[], TrainingParts]) -> None:
+        """Load the accepted state into the training's objects, and continue the count of steps from it."""
         context = self._context
         with self.restoring():
             if not self.active:
@@ -347,14 +281,44 @@ class ManagedTraining(Saver):
             failed_restores.record_restore(saved.step)
         if (tracker := hooks.current()) is not None:
             tracker.resumed_elsewhere()  # the script need not read a checkpoint of its own now
+        self._offer.report_resume(saved.step)
 
-        message = f"resuming from zrun's state of step {saved.step}"
-        if context.rank == 0 and self._reason == NEWEST:
-            context.say_in_log(message)
-        elif context.rank == 0:
-            context.say(f"{message}, because {self._reason}")
+    def _attach(self, build: Callable[[], TrainingParts]) -> tuple[TrainState, str]:
+        """Give the training's objects to the saver. Return them, and the name of their parallelism strategy.
+
+        Raises CheckpointError on every rank if any cannot build them.
+        """
+        context = self._context
+        problem = None
+        state = TrainState()
+        strategy = ""
+        try:
+            parts = build()
+            streams = rng.RngState(context.settings.seed, context.rank)
+            state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
+            strategy = strategy_of(parts.model, parts.optimizers)
+            self._attribute_state = parts.attribute_state
+            if self._offer.accepted is None:
+                # A trial, which sets `unsavable_reason` if an attribute cannot be saved.
+                parts.attribute_state.state_dict()
+                problem = parts.attribute_state.unsavable_reason
+        except Exception as error:
+            problem = describe_error(error)
+
+        if problems := self._sequence.open().problems(problem):
+            raise CheckpointError(next(iter(problems.values())))
+        self._saver.attach(state)
+        self._state = state
+        return state, strategy
+
+    def _move_to(self, done: int, job_step: int) -> None:
+        """Align the two counts of steps, given that the framework has completed `done`."""
+        self._sequence.continue_after(job_step)
+        self._offset = self._sequence.step - done
+        self._framework_step = done
 
     def _join_savers(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
+        """Begin to take snapshots and checkpoints at the ends of steps."""
         sequence = self._sequence
         sequence.cache.training_begins(state, sequence.settings.keep_last)
         verifier = verifier_of(self._context)
@@ -374,48 +338,6 @@ class ManagedTraining(Saver):
             self._training.add_saver(self._extra_saver)
         sigterm.hold_handler(self._context)  # the first read may take long
 
-    @contextmanager
-    def restoring(self) -> Iterator[None]:
-        """Surround code without which the resume is wrong. An error ends the attempt."""
-        try:
-            yield
-        except (ResumeRiskError, FrozenMissingError, UnreadableError):
-            raise  # these say nothing against the state
-        except Exception as error:
-            self._tell_later_attempts(error)
-            raise CheckpointError(
-                f"zrun could not restore its own state: {describe_error(error)}",
-                hint="the next attempt resumes from the newest state or checkpoint that is usable",
-            ) from None  # the report would take the cause's code, which rules a restart out
-
-    def _tell_later_attempts(self, error: Exception) -> None:
-        """Reject a state that is damaged or does not fit. Record other errors, to see whether they recur."""
-        if isinstance(error, CheckpointError):
-            if error.code in NOT_RESTORABLE:
-                reject_earlier_states()
-                return
-            # `has_restored` is set when the load begins. From then on, record only a LoadError, which says that the
-            # script's code or a device has raised.
-            if self._training.has_restored and not isinstance(error, LoadError):
-                return
-        self._record_error(error)
-
-    def _record_error(self, error: Exception) -> None:
-        """Record the error, and whether it came before the first step after a restore, which may have caused it."""
-        if consensus.is_lost_peer(error):
-            return
-        has_stepped = self._restored_step is not None and self._training.step > self._restored_step
-        with suppress(Exception):  # the error's own code may fail, and must not replace it
-            if self._accepted is not None and not has_stepped:
-                failed_restores.record_error(self._accepted.step, error, follows_restore=True)
-            else:
-                failed_restores.record_error(self._framework_step, error, follows_restore=False)
-
-    def _call_failed(self, error: Exception) -> None:
-        """Handle an exception that has ended `train()` or `fit()`."""
-        if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
-            self._record_error(error)
-
     def from_rank_zero(self, value: Any) -> Any:
         """Share a restored JSON value that only rank 0 has saved. Collective."""
         return self._sequence.open().broadcast_from_rank_zero(value)
@@ -423,22 +345,6 @@ class ManagedTraining(Saver):
     def verify(self) -> None:
         """After a resume, check that the script's hooks for the start of training have left the state as restored."""
         verifier_of(self._context).check_restored(after_hooks=True)
-
-    def _report_lost_state(self) -> None:
-        """Report a training that begins at step 0, although zrun had saved more of it."""
-        context = self._context
-        starts_over = self.active and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
-        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache. `rejected_before` is
-        # the first attempt whose states are still valid.
-        had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
-        if starts_over and had_state:
-            context.report_risk(
-                NOT_RESUMED,
-                f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
-                "missing or unusable",
-                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
-                "checkpoint when the job succeeds or the disk is full; to keep it, set checkpoint.keep.last=1.",
-            )
 
     def restore_generators(self) -> None:
         """Undo the draws that the framework and its callbacks have made since `start` restored the generators."""
@@ -588,7 +494,51 @@ class ManagedTraining(Saver):
             self._extra_saver = None
         self._stage = _ManagedStage.OFF
 
-    # Failures
+    # Errors that end the attempt. The next one must know whether zrun's state may have caused them.
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Surround code without which the resume is wrong. An error ends the attempt."""
+        try:
+            yield
+        except (ResumeRiskError, FrozenMissingError, UnreadableError):
+            raise  # these say nothing against the state
+        except Exception as error:
+            self._tell_later_attempts(error)
+            raise CheckpointError(
+                f"zrun could not restore its own state: {describe_error(error)}",
+                hint="the next attempt resumes from the newest state or checkpoint that is usable",
+            ) from None  # the report would take the cause's code, which rules a restart out
+
+    def _tell_later_attempts(self, error: Exception) -> None:
+        """Reject a state that is damaged or does not fit. Record other errors, to see whether they recur."""
+        if isinstance(error, CheckpointError):
+            if error.code in NOT_RESTORABLE:
+                reject_earlier_states()
+                return
+            # `has_restored` is set when the load begins. From then on, record only a LoadError, which says that the
+            # script's code or a device has raised.
+            if self._training.has_restored and not isinstance(error, LoadError):
+                return
+        self._record_error(error)
+
+    def _record_error(self, error: Exception) -> None:
+        """Record the error, and whether it came before the first step after a restore, which may have caused it."""
+        if consensus.is_lost_peer(error):
+            return
+        has_stepped = self._restored_step is not None and self._training.step > self._restored_step
+        with suppress(Exception):  # the error's own code may fail, and must not replace it
+            if self._offer.accepted is not None and not has_stepped:
+                failed_restores.record_error(self._offer.accepted.step, error, follows_restore=True)
+            else:
+                failed_restores.record_error(self._framework_step, error, follows_restore=False)
+
+    def _call_failed(self, error: Exception) -> None:
+        """Handle an exception that has ended `train()` or `fit()`."""
+        if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
+            self._record_error(error)
+
+    # Failures after which the training goes on without zrun's saves
 
     def step_aside(self, reason: str) -> None:
         """Leave this training to the framework's checkpoints, with one notice. Call it on every rank."""

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.directory import claims, newest_complete, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import is_written_snapshot
-from zrun.state.snapshot.index import SnapshotKey
+from zrun.state.snapshot.contents import SnapshotKey
 
 _MAX_ASSEMBLED: Final = 6
 """How many snapshots to try to assemble across nodes. Each costs several exchanges."""

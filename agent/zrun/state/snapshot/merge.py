@@ -24,7 +24,9 @@ from zrun.formats.checkpoint.manifest import FORMAT, Chunk, Manifest, without_ra
 from zrun.state.components.comparison import collect_catalog, compare_parts, stored_as
 from zrun.state.components.merged_values import collect_values
 from zrun.state.parts import Parts
-from zrun.state.snapshot.index import AssembledSnapshot, RankSnapshot, SnapshotIndex, SnapshotKey, bare_manifest
+from zrun.state.snapshot.contents import RankSnapshot, SnapshotKey
+from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex
+from zrun.state.snapshot.manifests import bare_manifest
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header
 from zrun.state.tensors.families import ShardMetadata
 from zrun.state.tensors.frozen_sources import ModelFiles

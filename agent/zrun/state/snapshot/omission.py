@@ -17,7 +17,7 @@ import torch
 from zrun.core.ipc.snapshots import FrozenNote
 from zrun.core.storage.protocol import OpenFile, read_blocks
 from zrun.restart.models.byte_view import dtype_of, view_of
-from zrun.state.snapshot.index import StoredShard
+from zrun.state.snapshot.contents import StoredShard
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids, stamp_files
 
 

@@ -40,7 +40,7 @@ from zrun.formats.checkpoint.manifest import (
 from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
 from zrun.restart.models.byte_view import dtype_of
 from zrun.state.disk.write_errors import make_disk_full_error
-from zrun.state.snapshot.index import SnapshotKey, StoredShard
+from zrun.state.snapshot.contents import SnapshotKey, StoredShard
 from zrun.state.snapshot.merge import GatheredSnapshot
 from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles

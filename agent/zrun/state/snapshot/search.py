@@ -12,8 +12,9 @@ from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.choice import Choice, DiskSurvey, RankReport, choose, describe_incomplete, survey_disk
+from zrun.state.snapshot.contents import SnapshotKey
 from zrun.state.snapshot.files import find_local_files, this_node
-from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex, SnapshotKey
+from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex
 from zrun.state.snapshot.merge import GatheredSnapshot
 from zrun.watch.rank.consensus import Consensus
 

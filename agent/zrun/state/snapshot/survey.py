@@ -13,8 +13,9 @@ from typing import Final
 from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import WRITER_STARTING, PeerListing, PeerMemory, Peers
+from zrun.state.snapshot.contents import RankSnapshot, SnapshotKey
 from zrun.state.snapshot.files import find_local_files
-from zrun.state.snapshot.index import RankSnapshot, SnapshotIndex, SnapshotKey, build_index
+from zrun.state.snapshot.index import SnapshotIndex, build_index
 from zrun.state.snapshot.open_files import SnapshotFiles, read_header
 
 _ASKED_AT_ONCE: Final = 32

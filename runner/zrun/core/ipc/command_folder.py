@@ -153,17 +153,8 @@ class Launch:
 class CommandFolder:
     """The state that a command's processes share.
 
-    Each fact is a small file, so that any process below the host can read and add facts, also after an exec:
-
-        context.json    the CommandContext
-        running/        an entry for each takeover process, which counts while that process is alive
-        KIND.notes      a JSON list, to which `note` appends
-        dispatched      a hash of the arguments of a Python process that is about to start, and is to run as a job
-        signal-N-PID    signal N has been passed to that takeover process
-        ended           the exit status with which the command is to end
-
-    Whoever gets a signal that should stop the job calls `relay`. If the job is stopped or preempted, its takeover
-    process calls `end`, and the host then ends the command.
+    Each fact is a small file, so that any process below the host can read and add facts, also after an exec. The first
+    is context.json, with the CommandContext. Each further group of methods has files of its own.
     """
 
     def __init__(self, path: Path) -> None:
@@ -196,6 +187,8 @@ class CommandFolder:
         """Return when the command began, by the clock that stamps files."""
         return (self.path / "context.json").stat().st_mtime
 
+    # Lists that the launches share, each in a JSON file KIND.notes
+
     def note(self, kind: str, value: str = "") -> list[str]:
         """Append a value to the list `kind`, and return the earlier values.
 
@@ -212,6 +205,18 @@ class CommandFolder:
     def has_launched(self) -> bool:
         return (self.path / "launches.notes").exists()
 
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        handle = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            with suppress(OSError):  # a file system without locks
+                fcntl.flock(handle, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(handle)
+
+    # A process that is to run as a job, announced in the file `dispatched`
+
     def expect_dispatch(self, arguments: list[str]) -> None:
         """Announce that the Python process with these arguments is to run as a job, although it is no launcher.
 
@@ -225,6 +230,8 @@ class CommandFolder:
         if is_expected:
             (self.path / "dispatched").unlink()
         return is_expected
+
+    # The takeover processes, listed in running/. Whoever gets a signal that should stop their jobs calls `relay`.
 
     def register(self, pid: int) -> None:
         """List a takeover process as running."""
@@ -248,18 +255,8 @@ class CommandFolder:
                 syscalls.send(proc.pid, number, proc.started)
         return bool(targets)
 
-    def end(self, status: int) -> None:
-        """Ask the host to end the command with this exit status. The first request counts."""
-        with suppress(FileExistsError):
-            atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
-
-    def ended(self) -> int | None:
-        """Return the exit status that `end` has asked for, or None. The command itself may still be running."""
-        status = procfs.read_or_empty(self.path / "ended")
-        return int(status) if status else None
-
     def _claim(self, name: str, *, repeats: bool) -> bool:
-        """Return whether the caller is the first to act. It takes no lock, because signal handlers call it.
+        """Whether the caller is the first to create the file `name`. Signal handlers call it, so it has no lock.
 
         With `repeats`, the claim can be won again after _SAME_INTERRUPT_S, as for a second Ctrl-C.
         """
@@ -280,15 +277,17 @@ class CommandFolder:
             pass  # a full disk must not keep a signal from the job
         return True
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        handle = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            with suppress(OSError):  # a file system without locks
-                fcntl.flock(handle, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(handle)
+    # The file `ended`. If a job is stopped or preempted, its takeover process asks the host to end the command.
+
+    def end(self, status: int) -> None:
+        """Ask the host to end the command with this exit status. The first request counts."""
+        with suppress(FileExistsError):
+            atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
+
+    def ended(self) -> int | None:
+        """Return the exit status that `end` has asked for, or None. The command itself may still be running."""
+        status = procfs.read_or_empty(self.path / "ended")
+        return int(status) if status else None
 
 
 def _digest(arguments: list[str]) -> str:

@@ -83,7 +83,7 @@ from zrun.decisions.events import (
     TimerFired,
     Waits,
 )
-from zrun.decisions.job import commands, end, losses, persist, progress, risks, start, stop, stop_hangs
+from zrun.decisions.job import commands, end, losses, persist, progress, risks, running, start, stop, stop_hangs
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
@@ -173,7 +173,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             # Failures from an older agent or journal are first converted to today's form.
             faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
         case AttemptStarted():
-            start.handle_attempt_started(context, event)
+            running.handle_attempt_started(context, event)
             if why := losses.check_rollback(context.job, event):
                 stop.abort(context, why)
         case ProgressVerified():
@@ -211,7 +211,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case RollCalled():
             faults.handle_roll_call(context, event)
         case Suspended():
-            start.handle_suspension(context, event)
+            running.handle_suspension(context, event)
 
         case Command():
             commands.handle_command(context, event)
@@ -262,7 +262,7 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
     if node is None:
         return ""
     faults.check_member(context, node)
-    start.track_setup(context, node)
+    running.track_setup(context, node)
     handle_termination_notice(context, node, term_seen=event.term_seen)
     return event.node
 
@@ -352,7 +352,7 @@ def _advance(context: EventContext) -> None:
             case Stage.PERSISTING:
                 persist.advance_persisting(context)
             case _ if stage in TRAINING:
-                start.finish_if_done(context)
+                running.finish_if_done(context)
                 # Restart without an unhealthy or slow node, if another can take its place.
                 drain.drain_nodes(context)
             case _:

@@ -67,14 +67,24 @@ class Pairing:
 
     def run(self, scopes: list[Scope]) -> None:
         """Pair all that the models and the variables of these frames, modules and classes reach."""
-        # First pair the `held` values by name. A HELD node, which is a tensor or a storage, has its name as its shape.
+        self._pair_held()
+        self._pair_variables(scopes)
+
+    def has_paired(self, value: Any) -> bool:
+        return id(value) in self._paired_ids
+
+    def _pair_held(self) -> None:
+        """Pair the models, the optimizers and their tensors by name, and then all that they refer to."""
         for index, node in enumerate(self._nodes):
+            # A HELD node, which is a tensor or a storage, has its name as its shape.
             name = node["shape"] if node["kind"] == Kind.HELD else node.get("held", "")
             if name in self._held:
                 self.pairs[index] = Pair(self._held[name], self._viewer.view(self._held[name]))
         for index in list(self.pairs):
             self._pair_all(self._children(index))
 
+    def _pair_variables(self, scopes: list[Scope]) -> None:
+        """Pair each scope's variables by name, and all that they refer to."""
         # The variables that the loops assign come last, since they may refer to other objects than when saved.
         late = []
         for scope in scopes:
@@ -89,9 +99,6 @@ class Pairing:
                 else:
                     self._pair_all([pair])
         self._pair_all(late[::-1])
-
-    def has_paired(self, value: Any) -> bool:
-        return id(value) in self._paired_ids
 
     def _pair_all(self, waiting: list[tuple[Any, Any]]) -> None:
         """Pair each (reference, live value) and its children. `waiting` is a stack, so its last entry comes first."""
@@ -114,6 +121,7 @@ class Pairing:
         return index not in self._parts or self._parts[index] is value
 
     def _pair_if_alike(self, index: int, value: Any) -> None:
+        """Pair the node with the live value, if they have the same kind and shape."""
         node = self._nodes[index]
         if node["kind"] == Kind.UNCHANGED:  # large data, which is not looked into
             view = View(Kind.UNCHANGED, atoms.name_of(type(value)))
@@ -121,15 +129,8 @@ class Pairing:
             try:
                 view = self._viewer.view(value)
             except UnseenError:
-                return
-
-        if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
-            self.misplaced[id(value)] = node["path"]
-        # If the saved iterator was exhausted, exhaust the live one too. It may still be in use, by a generator that was
-        # suspended in the last iteration of its loop.
-        if self._final and node.get("shape") == ENDED and type(value) in FINITE_ITERATORS:
-            deque(value, maxlen=0)
-            view = self._viewer.view(value)
+                return  # zrun cannot look into this value
+        view = self._check_iterator(node, value, view)
 
         if (view.kind, view.shape) != (node["kind"], node.get("shape")) or not self._can_take(node, view):
             return
@@ -139,9 +140,24 @@ class Pairing:
         self.pairs[index] = Pair(value, view)
         self._paired_ids.add(id(value))
         if saved_parts := node.get("parts"):
-            live_parts = parts.follow(value, (route for _, route in saved_parts))
-            for (part_index, _), live_part in zip(saved_parts, live_parts, strict=True):
-                self._parts[part_index] = live_part
+            self._locate_parts(value, saved_parts)
+
+    def _check_iterator(self, node: Node, value: Any, view: View) -> View:
+        """Note a built-in iterator that is not at its saved position. Return the value's view, which may change."""
+        if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
+            self.misplaced[id(value)] = node["path"]
+        # If the saved iterator was exhausted, exhaust the live one too. It may still be in use, by a generator that was
+        # suspended in the last iteration of its loop.
+        if self._final and node.get("shape") == ENDED and type(value) in FINITE_ITERATORS:
+            deque(value, maxlen=0)
+            view = self._viewer.view(value)
+        return view
+
+    def _locate_parts(self, data: Any, saved_parts: list[Any]) -> None:
+        """Follow each saved (index, route) into the live `data`, to find the permitted partner of that node."""
+        live_parts = parts.follow(data, (route for _, route in saved_parts))
+        for (part_index, _), live_part in zip(saved_parts, live_parts, strict=True):
+            self._parts[part_index] = live_part
 
     def _can_take(self, node: Node, view: View) -> bool:
         """Return whether a live value of the right kind and shape may stand for the node."""
@@ -169,16 +185,15 @@ class Pairing:
         children = [(reference, view.members.get(name, MISSING)) for name, reference in node.get("members", {}).items()]
         children += [([part], self._parts[part]) for part, _ in node.get("parts", ())]
         items = node.get("items", ())
-        if view.keys is None:
+        if view.keys is None:  # it is no dict, so its items are matched by position
             return children + list(zip(items, view.items, strict=False))
 
         live = dict(zip(view.keys, view.items, strict=True))
-        # A dict's item is found by its key. A key that is an object without a partner is matched by its position.
         for position, (key, reference) in enumerate(zip(node["keys"], items, strict=True)):
-            if not graph.is_node(key):
+            if not graph.is_node(key):  # an atom, as in `stats["loss"]`
                 children.append((reference, live.get(atoms.decode(key), MISSING)))
-            elif key[0] in self.pairs:
+            elif key[0] in self.pairs:  # an object with a partner, as in `averages[parameter]`
                 children.append((reference, live.get(self.pairs[key[0]].value, MISSING)))
-            elif position < len(view.keys):
+            elif position < len(view.keys):  # any other object: try the live key at the same position
                 children += [(key, view.keys[position]), (reference, view.items[position])]
         return children

@@ -175,18 +175,22 @@ class Resumption:
         if not reads:
             return self._find_resume_from_lookalike()
 
-        resume = None
-        weights_differ = False
-        if None not in reads:  # the weights of each save are known
-            newest_first = sorted(filter(None, reads), reverse=True)
-            resume = self._describe_own_resume(reads[newest_first[0]], newest_first)
-            # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
-            if comparable and (resume.by_zrun or resume.after_warm_up):
-                weights_differ = not self._verifier.is_loaded(resume)
-
+        resume, weights_differ = self._examine_reads(reads, comparable=comparable)
         response = self._handle(events.ReadsExamined(resume, weights_differ, self._evidence.is_told_to_load))
         is_accepted = any(isinstance(action, actions.AcceptReads) for action in response)
         return resume if is_accepted else None
+
+    def _examine_reads(self, reads: dict[SaveId | None, str], *, comparable: bool) -> tuple[Resume | None, bool]:
+        """Return the resume that these reads stand for, and whether the live weights were found to differ from it."""
+        if None in reads:  # the weights of one save are unknown, so there is nothing to compare with
+            return None, False
+
+        newest_first = sorted(filter(None, reads), reverse=True)
+        resume = self._describe_own_resume(reads[newest_first[0]], newest_first)
+        # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
+        if comparable and (resume.by_zrun or resume.after_warm_up):
+            return resume, not self._verifier.is_loaded(resume)
+        return resume, False
 
     def _find_resume_from_lookalike(self) -> Resume | None:
         """Handle a set-up that has not read the checkpoint that zrun passed, but another file with a similar name.
@@ -266,20 +270,23 @@ class Resumption:
         return response
 
     def _answer(self, question: actions.Question) -> None:
-        """Look up what the machine has asked for, and pass the answer to it as a new event."""
+        """Look up what the machine has asked for, and pass the answer to it as a new event.
+
+        If a script trains without loading, the machine asks these questions in turn.
+        """
         match question:
-            case actions.AssessLaterLoad():
+            case actions.AssessLaterLoad():  # may the script still load a checkpoint?
                 is_possible = self.awaits_load() and self._evidence.may_load_later()
                 self._handle(events.LaterLoadAssessed(is_possible))
-            case actions.PrepareDecision():
+            case actions.PrepareDecision():  # has another rank loaded one meanwhile?
                 self._decide(DecisionPoint.TRAINING)
-            case actions.FindIgnoredCheckpoint(occasion):
+            case actions.FindIgnoredCheckpoint(occasion):  # was there one to load?
                 checkpoint = self._evidence.find_ignored_checkpoint()
                 if checkpoint is not None:
                     # The file belongs to the rank that wrote it. The modulo finds an owner if the job has shrunk since.
                     owner = self.checkpoints[checkpoint].rank % self._rank.world_size
                     self._handle(events.CheckpointIgnored(checkpoint, occasion, is_own_file=owner == self._rank.rank))
-            case actions.SeekAnotherWay(path):
+            case actions.SeekAnotherWay(path):  # could a restart make the script load it?
                 refusal = self._output.refusal_of_start_over(path) or self._handover.refusal_of_ignored()
                 self._handle(events.StartOverAccepted(path) if refusal is None else events.StartOverRefused(refusal))
 
@@ -294,6 +301,7 @@ class Resumption:
                 self._verifier.expect(None)
                 self._ledger.append("resumed")
 
+            # While the verifier looks for a resume, it calls `find_resume`.
             case actions.WatchNextUpdate():
                 self._verifier.look_for_resume()
             case actions.StopWatching():

@@ -1,0 +1,122 @@
+"""Offers zrun's newest saved state to a call of `train()` or `fit()` that continues the saved training.
+
+A script may pretrain and then fine-tune. After a fault in the fine-tuning, the restarted script makes both calls again,
+and only the second may get the state. Even then, `choose_source` may prefer a checkpoint of the framework.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.risks import NOT_RESUMED
+from zrun.restart.resume.chooser import NEWEST, Candidate, Origin
+from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.identity import TrainingMatch
+from zrun.restart.resume.source import Saved
+from zrun.state.resume.state_sequence import StateSequence, reject_earlier_states, rejected_before
+from zrun.watch.rank.context import RankContext
+
+_STATE: Final = Path("zrun")
+"""A placeholder path, under which zrun's state competes with the framework's checkpoints. Theirs are absolute."""
+
+
+class StateOffer:
+    """The offer to one training on one rank.
+
+    ManagedTraining calls `compare_trainings`, `make`, and `accept` if the state is chosen. The two reports then tell
+    the user how the training has begun.
+    """
+
+    def __init__(self, context: RankContext, sequence: StateSequence, checkpoints: FrameworkCheckpoints) -> None:
+        self.step = 0
+        """The framework's step in the offered state, or 0 if none was offered."""
+        self.accepted: Saved | None = None
+        """The state to restore. None if the training does not resume from zrun's state."""
+        self._reason = NEWEST
+        """Why the accepted state is preferred to the framework's checkpoint."""
+        self._match = TrainingMatch.BEGINS
+        """How this training relates to the one whose state zrun has saved."""
+        self._run_state: Mapping[str, Any] = {}
+        """The newest state's "training" (an id), "attempt" and "step". Empty if there is no state."""
+
+        self._context = context
+        self._sequence = sequence
+        """Has the `newest` saved state. Its `open()` returns the connection among the ranks."""
+        self._framework_checkpoints = checkpoints
+
+    def compare_trainings(self) -> tuple[str, TrainingMatch | None]:
+        """Return this training's id, and its relation to the saved one, or None if rank 0 cannot tell. Collective."""
+        sequence = self._sequence
+        is_leader = self._context.rank == 0
+        ranks = sequence.open()
+        self._run_state = sequence.newest.run_state if sequence.newest is not None else {}
+        saved_training_id = self._run_state.get("training")
+
+        # `zrun resume --step` goes back to an older state, so the framework's checkpoints must not be chosen.
+        if (
+            is_leader
+            and saved_training_id == self._framework_checkpoints.id
+            and sequence.settings.rollback_step is not None
+        ):
+            self._framework_checkpoints.roll_back()
+
+        match = self._framework_checkpoints.match(saved_training_id) if is_leader else None
+        training_id, match = ranks.broadcast_from_rank_zero([self._framework_checkpoints.id, match])
+        if match is None:
+            return training_id, None
+        self._match = TrainingMatch(match)
+        return training_id, self._match
+
+    def make(self, training_id: str) -> Candidate | None:
+        """Return the newest state if this training continues it."""
+        run_state = self._run_state
+        is_same_training = run_state.get("training") == training_id
+        if is_same_training and self._match is TrainingMatch.CONTINUES:
+            self.step = run_state["step"]
+            return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
+
+        is_leader = self._context.rank == 0
+        if is_leader and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
+            self._context.report_risk(
+                NOT_RESUMED,
+                f"a restart began a training that does not match the one that zrun saved at step {run_state['step']}",
+                "Keep the model and the learning rate the same in every attempt, and give each training of a script "
+                "its own output directory.",
+            )
+        elif is_leader and is_same_training:  # the script asks for another starting point
+            reject_earlier_states()
+        return None
+
+    def accept(self, reason: str) -> Saved:
+        """Record that the offered state was chosen for this `reason`, and return its position."""
+        assert self._sequence.newest is not None
+        values = self._sequence.newest.run_state
+        self.accepted = Saved(values["step"], values["position"])
+        self._reason = reason
+        return self.accepted
+
+    def report_resume(self, step: int) -> None:
+        """Announce the resume. The ordinary one, from the newest state, goes only to the log."""
+        context = self._context
+        message = f"resuming from zrun's state of step {step}"
+        if context.rank == 0 and self._reason == NEWEST:
+            context.say_in_log(message)
+        elif context.rank == 0:
+            context.say(f"{message}, because {self._reason}")
+
+    def report_lost_state(self, *, is_saving: bool) -> None:
+        """Report a training that begins at step 0, although zrun had saved more of it."""
+        context = self._context
+        starts_over = is_saving and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
+        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache. `rejected_before` is
+        # the first attempt whose states are still valid.
+        had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
+        if starts_over and had_state:
+            context.report_risk(
+                NOT_RESUMED,
+                f"a restart began training at step 0, because zrun's state in {env.get(env.CHECKPOINT_DIR)} is "
+                "missing or unusable",
+                "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
+                "checkpoint when the job succeeds or the disk is full; to keep it, set checkpoint.keep.last=1.",
+            )

@@ -1,0 +1,77 @@
+"""Records in an incident how long the recovery took, and how many steps must be repeated.
+
+Both are known only once the next attempt has started. If attempt 1 fails after step 120, and attempt 2 resumes from
+step 100, the incident has cost 20 steps. `origin` describes that start for the user, as in "resumed at step 100".
+"""
+
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.state import AttemptRecord, Incident
+from zrun.decisions.transitions import Stage
+
+
+def record_recovery(context: EventContext, origin: str) -> None:
+    """Close the incident that preceded the current attempt, and record its cost."""
+    incident = context.job.open_incident
+    current = context.job.current
+    if incident is None or current is None or incident.attempt >= current.number:
+        return
+    _record_cost(context, incident, current)
+    context.close_incident(f"attempt {current.number} {origin}")
+
+
+def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
+    """Record the time that the recovery took, and the steps that must be repeated.
+
+    Both stay unknown while a job that has trained before has shown no step yet. The steps also stay unknown if zrun has
+    not seen where the failed attempt ended, or where this one has resumed.
+    """
+    failed_attempt = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
+    if current.first_step == 0 and context.job.best_step:  # 0 means that it has started without showing a step
+        return
+
+    incident.recovered_s = context.now - incident.opened_at
+    # Say attempt 1 fails after step 120, attempt 2 before its first step, and attempt 3 resumes from step 100. The 20
+    # lost steps show only now, so they go to the incident of attempt 2, although attempt 1 has trained them.
+    last_trained = next(
+        (
+            attempt
+            for attempt in reversed(context.job.attempts)
+            if attempt.number <= failed_attempt.number and attempt.first_step
+        ),
+        failed_attempt,
+    )
+    # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
+    reached = max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
+    if failed_attempt.end_unseen or last_trained.end_unseen:
+        return
+    if current.resumed_step is not None:
+        incident.steps_lost = max(0, reached - current.resumed_step)
+    elif current.first_step is not None and not reached:
+        incident.steps_lost = 0
+
+
+def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
+    """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
+    attempts = context.job.attempts
+    ended = attempts[-2] if len(attempts) > 1 else current
+    if ended.incident and ended.outcome != "fault" and current.resumed_step and current.rollback_step is None:
+        incident = context.job.incidents[ended.incident - 1]
+        incident.steps_lost = max(0, ended.reached - current.resumed_step)
+        context.update_incident(incident)
+
+
+def correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
+    """Correct an incident that was closed before the attempt's first step and resume point were known."""
+    previous_faults = [
+        incident
+        for incident in context.job.incidents
+        if incident.attempt == current.number - 1 and not incident.suspicion
+    ]
+    if previous_faults and current.cause.startswith("incident"):
+        _record_cost(context, previous_faults[-1], current)
+        previous_faults[-1].resolution = f"attempt {current.number} {origin}"
+        context.update_incident(previous_faults[-1])
+    if context.job.stage is Stage.RUNNING:
+        context.set_reason(f"attempt {current.number} {origin}")
+        # The time that the job has so far spent in RUNNING was really part of its start.
+        context.attribute_time(Stage.STARTING)

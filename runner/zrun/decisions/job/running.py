@@ -1,0 +1,202 @@
+"""Follows an attempt that start.py has ordered, for as long as nothing fails.
+
+machine.py calls these functions in turn:
+
+1. `track_setup` follows the job's setup commands on the nodes.
+2. `handle_attempt_started` records where the ranks have resumed, and closes the incident of the previous fault.
+3. `handle_suspension` follows a scheduler or debugger that pauses the ranks.
+4. `finish_if_done` ends the job once all nodes have finished.
+"""
+
+from functools import partial
+
+from zrun.core.batches.batch_id import any_batch_at
+from zrun.core.diagnosis.risks import describe_checks
+from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.nodes import all_members, is_member, members
+from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
+from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
+from zrun.decisions.job.state import AttemptRecord, Job, Member
+from zrun.decisions.transitions import TRAINING, Stage
+from zrun.wire.report import Doing
+
+_IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
+"""Message suffixes for a resume from a snapshot, by where that was kept."""
+
+
+def track_setup(context: EventContext, node: Member) -> None:
+    """Keep the job in SETUP while any node runs the setup commands."""
+    job = context.job
+    if job.current is None or node.attempt != job.attempt:
+        return
+    if node.doing in {Doing.STARTING, Doing.RUNNING, Doing.FINISHED} and job.stage in TRAINING:
+        job.setup_done[node.name] = node.boot
+    if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
+        names = ", ".join(member.name for member in members(job) if _is_in_setup(job, member))
+        context.transition(Stage.SETUP, f"running setup commands on {names}")
+    elif job.stage is Stage.SETUP and not any(_is_in_setup(job, member) for member in members(job)):
+        context.transition(Stage.STARTING, f"attempt {job.attempt}: setup finished, starting workers")
+
+
+def _is_in_setup(job: Job, node: Member) -> bool:
+    return node.attempt == job.attempt and node.doing is Doing.SETUP
+
+
+def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None:
+    """Move to RUNNING and close the previous incident, now that the attempt has started.
+
+    The event may come again for the same attempt. A script with slow imports, for example, gets two:
+
+    1. `first_step=0`: the ranks are alive, but show no steps. The job becomes RUNNING, and the incident is closed.
+    2. `first_step=101, resumed_step=100`: they have resumed and taken a step after all. This is a *correction*, which
+       rewrites the attempt's record and the cost of the closed incident.
+    """
+    job = context.job
+    current = job.current
+    if current is None or event.attempt != current.number:
+        return
+
+    # A repeated event matters only if it brings the first step or the resumed step, which the earlier one lacked.
+    looked_stepless = current.first_step == 0 and event.first_step != 0
+    is_resume_news = current.resumed_step is None and bool(event.resumed_step)
+    is_correction = current.started_at is not None
+    if is_correction and not (looked_stepless or is_resume_news):
+        return
+
+    # The tier is where the state came from.
+    tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
+    current.started_at = context.now
+    _record_start(current, event, tier)
+    _forget_skipped_checkpoints(context, current)
+    _credit_previous_attempt(context, current)
+    adopt_checkpoint(context, current)
+    record_cost_of_stop(context, current)
+    for skipped in event.skipped:
+        context.record("checkpoint-passed-over", attempt=current.number, **skipped)
+
+    origin = _describe_origin(job, current, event, tier)
+    if is_correction:
+        correct_cost(context, current, origin)
+    if job.stage not in {Stage.STARTING, Stage.SETUP}:
+        return
+    record_recovery(context, origin)
+    context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
+
+
+def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> None:
+    """Copy what the ranks have reported of their start to the attempt's record."""
+    current.first_step = event.first_step
+    current.last_step = max(current.last_step or 0, event.first_step)
+    current.resumed_step = event.resumed_step
+    current.resumed_from = event.resumed_from
+    current.restore_s = event.restore_s
+    current.first_step_s = event.first_step_s
+    # An attempt that starts from the beginning has no tier.
+    current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
+    current.skipped = list(event.skipped)  # the checkpoints that could not be resumed from
+
+    current.resume_verified = event.verified
+    weights = {} if event.verified is None else {"weights": event.verified}
+    # Such as {"weights": True, "data": False}. A result that was recorded before this event takes precedence.
+    current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
+
+
+def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, tier: str) -> str:
+    """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
+    if event.resumed_step:
+        previous = job.attempts[-2] if len(job.attempts) > 1 else current
+        is_clean = previous is not current and previous.outcome != "fault" and previous.reached == event.resumed_step
+        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
+        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
+    if not event.first_step and current.delegated:  # a rank has left its work to other processes
+        return "is running; its steps are not watched"
+
+    origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
+    # The first step is one that zrun leaves out because of bad data.
+    if any_batch_at(event.first_step) in current.quarantined:
+        origin += " and skipped it"
+    return origin
+
+
+def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:
+    """A checkpoint that could not be resumed from no longer counts, unless this attempt has already replaced it."""
+    job = context.job
+    paths = {skipped.get("path") for skipped in current.skipped}
+    job.checkpoints = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.path not in paths or checkpoint.attempt >= current.number
+    ]
+
+
+def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> None:
+    """Credit the previous attempt with a checkpoint that it saved while no coordinator was running.
+
+    If this attempt resumes from step 200, and the journal knows only of step 150, the previous attempt has reached 200.
+    This one then makes progress only beyond step 200, which `best_before` records.
+    """
+    earlier = [attempt for attempt in context.job.attempts if attempt.number < current.number]
+    step = current.resumed_step or 0
+    resumes_from_newest = current.resume == "auto" and current.rollback_step is None
+    if earlier and resumes_from_newest and step > max(attempt.completed for attempt in earlier):
+        record_step(earlier[-1], step)
+        record_progress(context, step)
+        current.best_before = max(current.best_before, step)
+
+
+def handle_suspension(context: EventContext, event: Suspended) -> None:
+    """Enter or leave SUSPENDED. An external suspension of all ranks is never a hang."""
+    job = context.job
+    if event.attempt != job.attempt or job.current is None:
+        return
+    if event.stopped and job.stage in TRAINING and job.stage is not Stage.SUSPENDED:
+        incident = job.open_incident
+        if incident is not None and incident.attempt == job.attempt:
+            context.close_incident("not a hang: all ranks were suspended externally")
+        # These timers would end the attempt as hung.
+        context.cancel_timers("patience", "busy")
+        context.transition(Stage.SUSPENDED, "all ranks were suspended externally (by a scheduler or debugger)")
+    elif not event.stopped and job.stage is Stage.SUSPENDED:
+        began = job.current.started_at is not None
+        if began:
+            record_recovery(context, "is running again")
+        context.transition(Stage.RUNNING if began else Stage.STARTING, f"attempt {job.attempt} is running again")
+
+
+def finish_if_done(context: EventContext) -> None:
+    """Move to SUCCEEDED once every node of the attempt has finished."""
+    job = context.job
+    current = job.current
+    if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
+        return
+
+    current.outcome = "finished"
+    current.ended_at = context.now
+    current.down = True
+    record_recovery(context, "finished")
+    # After a success, the nodes delete the checkpoints that zrun has kept only as a cache. Drop them from the list now.
+    disposable_steps = [step for node in members(job) for step in node.disposable]
+    handle_pruned(context, CheckpointsPruned(current.number, disposable_steps))
+
+    only_resumed = current.resumed_step and current.completed <= current.resumed_step  # its training was already over
+    last_step = current.resumed_step if only_resumed else current.last_step
+    step = f" at step {last_step}" if last_step else ""
+    warnings = [text for node in members(job) for text in node.warned]
+    ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
+    context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *warnings, *_describe_failed_saves(job)]))
+
+
+def _describe_failed_saves(job: Job) -> list[str]:
+    """Describe this launch's failed saves, which matter even if the job succeeds."""
+    failed = [failure for failure in job.save_failures if failure["attempt"] > job.launched_after]
+    if not failed:
+        return []
+    newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
+    checkpoint = f"newest checkpoint is step {newest}" if newest is not None else "there is no checkpoint"
+    many = "1 save" if len(failed) == 1 else f"{len(failed)} saves"
+    return [f"{many} failed ({failed[-1]['error'][:200]}), {checkpoint}"]
+
+
+def _has_finished(job: Job, node: Member) -> bool:
+    return node.doing is Doing.FINISHED and node.attempt == job.attempt

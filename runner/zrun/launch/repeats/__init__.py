@@ -1,0 +1,12 @@
+"""Compares a repeated launch with what its earlier runs have left.
+
+For a job file (job_file.py):
+
+    additions.py      whether other arguments or variables make it another training
+    used_files.py     whether an edit has replaced the run's script, settings or output
+
+For a launch below a command (command_part.py):
+
+    run_search.py     which earlier run is the launch's own
+    passing_over.py   whether that run's results still stand, so that the launch can be skipped
+"""

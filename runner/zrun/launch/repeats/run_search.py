@@ -1,0 +1,102 @@
+"""Finds the earlier run of one launch below a command, such as one torchrun line of a shell script.
+
+A sweep over `--lr 0.1` and `--lr 0.2` leaves two runs of the same name. When it is given again, each launch must find
+its own. Runs whose launches cannot be told apart are *twins*, and none of them is safe to resume.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
+from zrun.launch.choice import PastRun
+from zrun.launch.finished_launches import EarlierLaunch
+from zrun.launch.launch_command import LaunchCommand
+from zrun.launch.same_command import mark_twins
+
+
+@dataclass(frozen=True)
+class RunSearch:
+    """The search for one launch."""
+
+    matcher: LaunchCommand
+    """Compares the launch with earlier runs. The command's previous launches have taken the runs in its `used`.
+
+    `own_runs()` lists the exact matches. `see(folder)` returns any run as a PastRun, whose `match` says how its
+    arguments and variables differ (None if it is unrelated), and whose `edited` lists the files changed since.
+    """
+    family: list[RunFolder]
+    """The runs that have the launch's name."""
+    number: int
+    """The launch's position: how many launches the command has made before it."""
+    options: dict[str, str]
+    """The options given to zrun, such as {"resume": ""}."""
+    command_folder: CommandFolder
+    read_earlier: Callable[[RunFolder], EarlierLaunch | None]
+    """Returns the record of the launch that has used a run."""
+
+    def find_last_run(self) -> PastRun | None:
+        """Return the newest run of this very launch. Prefer one whose code and settings files are unchanged."""
+        self._mark_twins_of_old_releases()
+        own_runs = self.matcher.own_runs()
+        for run in own_runs:
+            if not run.edited:
+                return run
+        return own_runs[0] if own_runs else None
+
+    def _mark_twins_of_old_releases(self) -> None:
+        """Mark the matching runs of releases up to 0.4.0 as twins, if this launch could be any of them.
+
+        Those releases told equal launches apart only by their numbers. Their records are those without a `caller`.
+        """
+        launches = {
+            run.folder: earlier for run in self.matcher.own_runs() if (earlier := self.read_earlier(run.folder))
+        }
+        old_launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
+        if len({earlier.record.number for earlier in old_launches.values()}) > 1:
+            mark_twins(old_launches)
+
+    def find_requested_run(self, last_run: PastRun | None) -> RunFolder | None:
+        """Return the run that `--resume` gives to this launch, if any."""
+        job = self.options.get("resume")
+        # `job` is None without the option, empty for a bare `--resume`, and an id for `--resume=JOB`.
+        if job is None:
+            return None
+        if job:
+            return self._find_by_requested_id(job)
+        last = last_run or self._find_only_similar()
+        if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
+            return None
+        return last.folder
+
+    def _find_only_similar(self) -> PastRun | None:
+        """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
+        family_runs = [self.matcher.see(folder) for folder in self.family]
+        similar = [run for run in family_runs if run.match and not run.match.other_arguments]
+        return similar[0] if len(similar) == 1 and similar[0].job not in self.matcher.used else None
+
+    def _find_by_requested_id(self, job: str) -> RunFolder | None:
+        """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
+
+        Every launch of the command sees the option. In a sweep over `--lr 0.1` and `--lr 0.2`, where JOB is the second
+        run, the first launch leaves JOB alone, because its own run fits it better.
+        """
+
+        def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
+            """Return a sort key that prefers few differences, then unedited files, then the same position."""
+            run = self.matcher.see(folder)
+            earlier = self.read_earlier(folder)
+            # The position only breaks ties, because it changes whenever a sweep skips a member.
+            has_other_position = earlier is None or earlier.record.number != self.number
+            return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
+
+        unused_runs = {str(folder.job): folder for folder in self.family if folder.job not in self.matcher.used}
+        if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
+            return None
+        # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
+        if self.matcher.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self.options:
+            return None
+        is_taken = bool(self.command_folder.note("resumed"))  # only the first launch to get here has the run
+        return None if is_taken else unused_runs[job]
