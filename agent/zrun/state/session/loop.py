@@ -170,7 +170,7 @@ class Loop:
         self.saver.save_initial(restored)
         self._prepare_steps(restored, settings.sync_steps)
 
-    def _prepare_steps(self, restored: Progress | None, sync_steps: int) -> None:
+    def _prepare_steps(self, restored: Progress | None, sync_steps: list[int]) -> None:
         """Start what accompanies each step: the audit, snapshots, checkpoints and the watch on the device."""
         context = self.context
         # `has_restored` is false only without a checkpoint directory. Nothing is saved then, so nothing is audited.
