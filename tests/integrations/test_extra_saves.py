@@ -12,7 +12,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.integrations.lightning.save_adapter import LightningSaves
-from zrun.restart.saves.save_adapter import save_extra
+from zrun.restart.saves.adapter_calls import save_extra
 
 __all__ = ["begin", "install", "start"]
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the frameworks give many

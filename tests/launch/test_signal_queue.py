@@ -10,7 +10,7 @@ import pytest
 TASK = """
 import signal, sys
 from pathlib import Path
-from zrun.cli.commands.running.in_front import run_launcher
+from zrun.cli.commands.running.child_command import run_launcher
 from zrun.spec.job import JobSpec
 
 code = run_launcher(JobSpec("task", ["sh", "-c", sys.argv[1]]), Path("runs").absolute())

@@ -15,6 +15,7 @@ shim, which cleans up after them even if the agent dies. Start with decisions/no
     host/             reads the node's memory, cgroups, GPUs and networks
     net/              the connections to the coordinator and to other agents
     attempt.py        the open files and monitors of one attempt
+    stack_sampler.py  takes the stacks of its quiet ranks
     reporting.py      builds a job's report from the state machine's state
     host_memory.py    keeps what zrun holds within the memory budget
     replication.py    mirrors other nodes' snapshots

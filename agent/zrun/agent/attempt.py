@@ -1,28 +1,24 @@
 """The resources of one attempt on this node: heartbeat blocks, rank events, logs and the wake-up socket.
 
-The ranks write their raw output, events and stacks to the *spool directory*, normally on node-local storage. The
-functions after the class convert and delete what finished attempts have left there.
+The ranks write their raw output, events and stacks to the *spool directory*, normally on node-local storage.
 """
 
 import asyncio
-import contextlib
 import os
 import re
-import shutil
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from zrun.agent.decisions.idle_start import IdleStart, StartingRank, is_before_steps
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
-from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error, users_code
-from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank, unread_attempts
+from zrun.agent.launch.torchrun import SHM, AttemptPaths, describe_error
+from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank
+from zrun.agent.logs.leftovers import remove_raw_files
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
@@ -30,10 +26,9 @@ from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.profiles import Profiles
-from zrun.agent.monitor.stack_activity import place_of
-from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
+from zrun.agent.monitor.stacks import DumpTarget, TakenStacks
 from zrun.agent.run_storage import RunStorage
-from zrun.core.diagnosis.user_code import format_call
+from zrun.agent.stack_sampler import StackSampler
 from zrun.core.errors import LaunchError
 from zrun.core.ipc.events import RankEvent, RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import heartbeat_path, wake_path
@@ -55,7 +50,7 @@ class Attempt:
     """The open files and monitors of one attempt.
 
     It is created before the ranks start. The agent then polls it for heartbeats and events, and a rank with urgent news
-    writes to the wake-up socket, which calls `on_wake`. Stacks are sampled by at most one background task at a time.
+    writes to the wake-up socket, which calls `on_wake`.
 
     `world` counts the ranks on all nodes. Raises LaunchError if a heartbeat block or the socket cannot be opened.
     """
@@ -96,9 +91,7 @@ class Attempt:
         """Tells whether the kernel's OOM killer has killed a process."""
         self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         """Looks for leaks of memory, open files and /dev/shm."""
-        self.idle_start = IdleStart()
-        """Decides when to tell the user that ranks stand idle before their first step."""
-        self._spec = spec
+        self.stack_sampler = StackSampler(spec, lambda: self.watched, self.targets)
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
         """Serves the requests of `zrun profile`."""
         self._redactor = redactor
@@ -115,7 +108,6 @@ class Attempt:
         self._follow_files(ranks)
 
         self._on_wake = on_wake
-        self._sampling: asyncio.Task[None] | None = None
         asyncio.get_running_loop().add_reader(self._wake, self._drain_wakeups)
 
     def _follow_files(self, ranks: list[int]) -> None:
@@ -125,6 +117,30 @@ class Attempt:
             self._event_readers[rank] = RankEventReader(spool_dir / f"rank-{rank}.notes")
             self._event_readers[rank].read()  # skip events from an earlier launch of this attempt
 
+    def _drain_wakeups(self) -> None:
+        try:
+            while os.read(self._wake.fileno(), 64):
+                pass
+        except BlockingIOError:
+            pass  # the socket is drained
+        self._on_wake()
+
+    def close(self) -> None:
+        self.stack_sampler.close()
+        asyncio.get_running_loop().remove_reader(self._wake)
+        self._wake.close()
+        self.growth.close()
+        self.heartbeats.close()
+        self.keep_groups([])
+        self.logs.close()
+
+    def clear(self) -> None:
+        """Delete the ranks' raw, unredacted files. Call only after every process has exited."""
+        self.logs.remove_drained()
+        self._storage.post(partial(remove_raw_files, self.paths, self._logged_ranks, self._redactor()))
+
+    # --- ranks that the script starts
+
     @property
     def watched(self) -> HeartbeatMonitor:
         """The monitor of the ranks whose progress the agent reports.
@@ -133,9 +149,6 @@ class Attempt:
         group itself, as with mp.spawn, it is that group's monitor. Requests to stop or save always use `heartbeats`.
         """
         return self.group_heartbeats.get(self.reported_group, self.heartbeats)
-
-    def _request_profile(self, rank: int, request: int) -> None:
-        self.watched.request_profile(rank, request)
 
     def add_rank(self, group: int | None, rank: int, size: int, block_name: str | None) -> None:
         """Follow a rank that the script has started. Raises OSError or ValueError.
@@ -167,28 +180,15 @@ class Attempt:
         for number in self.group_heartbeats.keys() - numbers:
             self.group_heartbeats.pop(number).close()
 
-    def close(self) -> None:
-        if self._sampling is not None:
-            self._sampling.cancel()
-        asyncio.get_running_loop().remove_reader(self._wake)
-        self._wake.close()
-        self.growth.close()
-        self.heartbeats.close()
-        self.keep_groups([])
-        self.logs.close()
-
-    def clear(self) -> None:
-        """Delete the ranks' raw, unredacted files. Call only after every process has exited."""
-        self.logs.remove_drained()
-        self._storage.post(partial(remove_raw_files, self.paths, self._logged_ranks, self._redactor()))
+    # --- polling the ranks, and requests to them
 
     def sample(self, living: Sequence[WorkerRecord]) -> None:
         """Sample the process state and memory use of the live ranks."""
         pids = {worker.rank: worker.pid for worker in living}
         self.watched.sample(pids, time.monotonic())
         self.memory.sample(pids, time.time())
-        self._resample_suspects(living)
-        self._watch_start(living)
+        self.stack_sampler.resample_suspects(living)
+        self.stack_sampler.watch_start(living, has_spawned_group=bool(self.reported_group))
 
     def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""
@@ -210,48 +210,10 @@ class Attempt:
         """Write a request to stop or save into every rank's heartbeat block."""
         self.heartbeats.write_order(ask, time.time() + within_s, why)
 
-    def _resample_suspects(self, living: Sequence[WorkerRecord]) -> None:
-        """Take new stacks of suspected ranks that have made no progress. A stack that changes is a sign of work."""
-        due = self.watched.stack_activity.due(
-            {worker.rank: worker.heartbeat for worker in living if worker.heartbeat is not None}, time.monotonic()
-        )
-        if due and (self._sampling is None or self._sampling.done()):
-            chosen = self.targets(worker for worker in living if worker.rank in due)
-            self._sampling = asyncio.get_running_loop().create_task(self._sample(chosen))
+    def _request_profile(self, rank: int, request: int) -> None:
+        self.watched.request_profile(rank, request)
 
-    async def _sample(self, targets: list[DumpTarget]) -> None:
-        try:
-            stacks = {target.worker.rank: await stack_of(target) for target in targets}
-        except OSError:
-            return  # a rank with an unreadable dump does not count as busy
-        self.watched.stack_activity.record(stacks, self.watched.read(), time.monotonic())
-
-    def _watch_start(self, living: Sequence[WorkerRecord]) -> None:
-        """Take the stacks of ranks that stand idle before their first step."""
-        if not self._spec.watchdog.enabled or (self._sampling is not None and not self._sampling.done()):
-            return
-
-        beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
-        # The list stays empty unless every rank is still before its first step.
-        starting_ranks = []
-        if not self.reported_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
-            working = self.watched.working()
-            starting_ranks = [
-                StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in beats
-            ]
-
-        if idle := self.idle_start.look(starting_ranks, time.monotonic()):
-            chosen = self.targets(worker for worker in living if worker.rank in idle)
-            self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
-
-    async def _name_idle_ranks(self, targets: list[DumpTarget]) -> None:
-        """Tell `idle_start` where each rank stands: at a line of the user's code, or else in a library's function."""
-        with contextlib.suppress(OSError):
-            stacks = TakenStacks({target.worker.rank: await stack_of(target) for target in targets})
-            user_code = users_code(self._spec)
-            lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
-            calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)
-            self.idle_start.name(calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()})
+    # --- evidence
 
     def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
         """Prepare for a dump of these ranks' stacks, and return what is needed to take each."""
@@ -292,50 +254,9 @@ class Attempt:
         self.watched.stack_activity.record(stacks.own, self.watched.read(), time.monotonic())
         return stacks
 
-    def _drain_wakeups(self) -> None:
-        try:
-            while os.read(self._wake.fileno(), 64):
-                pass
-        except BlockingIOError:
-            pass  # the socket is drained
-        self._on_wake()
-
-
-# --- the files of finished attempts
-
-
-def drain_leftover_output(
-    here: AttemptPaths, newest: int | None, spec: JobSpec, warn: Callable[[str], None], redactor: Callable[[], Redactor]
-) -> None:
-    """Turn raw output that an earlier agent has left into logs, for the attempts before `newest`."""
-    # Spools may be in the run directory (`local=None`) or on the node's disk. If both are one place, visit it once.
-    for place in dict.fromkeys((replace(here, local=None), here)):
-        for number, ranks in unread_attempts(place.spool_dir.parent, before=newest):
-            paths = replace(place, attempt=number)
-            logs = AttemptLogs(paths, ranks, cap_per_rank(spec.logs.max_size_bytes, len(ranks)), warn, redactor)
-            logs.remove_drained()
-            logs.close()
-            remove_raw_files(paths, ranks, redactor())
-
 
 def _output_dirs(paths: AttemptPaths, spec: JobSpec) -> list[Path]:
     """Return the directories that ranks write to by default."""
     run = paths.folder.root
     checkpoints = parse_location(spec.checkpoint.dir, run)
     return [*([checkpoints] if isinstance(checkpoints, Path) else []), run, Path(spec.workdir), SHM]
-
-
-def remove_raw_files(paths: AttemptPaths, ranks: list[int], redactor: Redactor) -> None:
-    """Delete a finished attempt's raw event and stack files, and redact torchrun's log."""
-    try:
-        for rank in ranks:
-            for ending in ("notes", "stacks", "flight", "profile", "trace"):
-                (paths.spool_dir / f"rank-{rank}.{ending}").unlink(missing_ok=True)
-        for admission in paths.spool_dir.glob("admitted*"):
-            admission.unlink(missing_ok=True)
-        redactor.file(paths.torchrun_log)
-        with contextlib.suppress(OSError):  # keep any dumps that torch wrote on its own
-            flight_recorder.torch_dump_dir(paths.torchrun_dir).rmdir()
-        shutil.rmtree(paths.torchrun_dir / "torchrun", ignore_errors=True)  # its error files are already reported
-    except OSError:
-        pass  # full or failing disk: the files remain, readable only by their owner

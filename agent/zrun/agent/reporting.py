@@ -122,7 +122,7 @@ def build_job_report(
         persisted=state.persisted,
         disposable=record.disposable,
         usage=attempt.growth.usage if attempt is not None else None,
-        findings=[*attempt.growth.findings, *attempt.idle_start.findings] if attempt is not None else [],
+        findings=[*attempt.growth.findings, *attempt.stack_sampler.idle_start.findings] if attempt is not None else [],
     )
 
 

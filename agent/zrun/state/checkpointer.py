@@ -27,7 +27,8 @@ from zrun.state.disk import commit
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
-from zrun.state.disk.save import DiskSaver, JobIdentity, StagedState
+from zrun.state.disk.save import DiskSaver, JobIdentity
+from zrun.state.disk.staged_state import StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.newest_state import NewestState
 from zrun.state.snapshot.files import this_node

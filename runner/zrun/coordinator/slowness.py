@@ -48,7 +48,7 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
     if watch.spent is not None and watch.spent.total_s > 0:
         job.series.add_time(now, current.number, watch.spent)
-    job.series.measure_speed_from(watch.steady_since)
+    job.series.speed.measure_from(watch.steady_since)
 
 
 def check_stragglers(

@@ -10,7 +10,9 @@ from msgspec import structs
 
 from zrun.agent.decisions import events as e
 from zrun.agent.host.networks import GLOO, NCCL
-from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
+from zrun.agent.launch.launch_config import LaunchConfig
+from zrun.agent.launch.ranks import RankLauncher
+from zrun.agent.launch.standby_environment import rank_variables
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.shim.client import KeepaliveThread, ShimClient
 from zrun.core.run_dir import ANY_NODE_RANK, NO_PRELOAD, WANTED, RunFolder
@@ -131,7 +133,7 @@ def test_a_port_in_use_is_never_reported(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_a_rank_of_the_second_node_gets_torchruns_environment(tmp_path: Path) -> None:
     node = Node(tmp_path, replace_plan(node_rank=1, master_port=20001))
-    found = node.ranks.rank_environment(node.start, 3)
+    found = rank_variables("toy", node.start, 3)
     names = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "MASTER_ADDR")
     assert [found[name] for name in names] == ["3", "1", "1", "4", "2", "2", "10.0.0.1"]
 

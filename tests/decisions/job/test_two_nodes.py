@@ -29,8 +29,8 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import PublishState, SendDesiredState, StrikeNode
 from zrun.decisions.events import CoordinatorStarted, NodeSilent
+from zrun.decisions.job.launch_plan import build_launch_plan
 from zrun.decisions.job.membership.silence import RECONNECT_S, Silence, classify_silence
-from zrun.decisions.job.orders import build_launch_plan
 from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.root_cause.verdict import find_root_cause
 from zrun.decisions.transitions import Stage

@@ -8,7 +8,7 @@ from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.restart.saves import save_adapter
+from zrun.restart.saves import adapter_calls, save_adapter
 from zrun.restart.saves.extra_saver import ExtraSaver
 from zrun.restart.script_saves import room
 from zrun.watch.errors import report
@@ -47,5 +47,5 @@ def test_a_save_that_the_end_of_the_grace_period_cuts_off_is_no_crash(start, mon
 
     monkeypatch.setattr(context, "_here", [start(1).rank])
     with pytest.raises(EndedByAgent) as ended:
-        save_adapter.problem_of(move)
+        adapter_calls.problem_of(move)
     assert not report.is_failure(ended.value)

@@ -7,7 +7,7 @@ from tests.worker.stage import Stage
 def test_an_exception_that_an_extra_save_is_handling_is_not_reported(stage: Stage) -> None:
     """shutil.move copies inside an except clause, and the grace period may end there."""
     script = """
-from zrun.restart.saves.save_adapter import problem_of
+from zrun.restart.saves.adapter_calls import problem_of
 def move():
     try:
         raise OSError("another file system")

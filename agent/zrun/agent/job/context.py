@@ -10,13 +10,14 @@ from typing import Any, TypeVar
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.attempt import Attempt
 from zrun.agent.decisions.events import NodeEvent
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.host_memory import HostMemory
 from zrun.agent.job.storage import JobStorage
 from zrun.agent.launch.setup import SetupMarkers
 from zrun.agent.launch.torchrun import AttemptPaths, describe_error
+from zrun.agent.logs.leftovers import drain_leftover_output
 from zrun.agent.shim.client import ShimClient
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import LaunchError

@@ -17,7 +17,7 @@ import contextlib
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
-from zrun.agent.attempt import Attempt, drain_leftover_output
+from zrun.agent.attempt import Attempt
 from zrun.agent.decisions import events as e
 from zrun.agent.host import vitals
 from zrun.agent.host.gpus import (
@@ -31,8 +31,10 @@ from zrun.agent.host.gpus import (
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job.context import Job
 from zrun.agent.launch import connectivity_check, preflight, rank_environment, shared_dir_check, torchrun
-from zrun.agent.launch.ranks import LaunchConfig, RankLauncher
+from zrun.agent.launch.launch_config import LaunchConfig
+from zrun.agent.launch.ranks import RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
+from zrun.agent.logs.leftovers import drain_leftover_output
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import Failure, FailureKind

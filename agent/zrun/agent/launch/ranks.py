@@ -1,116 +1,42 @@
 """Starts a job's ranks on this node, from standbys or with torchrun, and prepares the next standbys.
 
-A *standby* is a process that has done the script's imports in advance. *Activating* it turns it into a rank, with the
-same environment that torchrun would have given it. A standby *matches* only the ranks and the environment that it was
-made for, because its imports have read them. A *spare* node has no ranks yet, and waits to replace another node.
+A *standby* is a process that has done the script's imports in advance. *Activating* it turns it into a rank, which is
+much faster than starting torchrun. A *spare* node has no ranks yet, and keeps standbys to replace another node.
 
-On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
-coordinator decides for all of them. A start that must not use torchrun is called *warm*.
-
-`RankLauncher.start` takes the first of these ways that applies:
-
-    matching standbys are ready            activate them
-    matching standbys are still importing  tell them to hurry, and activate them once all are ready
-    the start is warm                      start standbys that preload nothing, and activate them
-    otherwise                              start torchrun
-
-If a standby or its activation fails, a warm start tries new standbys, and any other falls back to torchrun.
+The `LaunchConfig` says whether a start may use standbys, and whether it must, which rules torchrun out.
 """
 
-import json
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from string import Template
 from typing import Final
 
 from zrun.agent.decisions import events as e
-from zrun.agent.host.networks import GLOO, NCCL
 from zrun.agent.host.vitals import resident_bytes
 from zrun.agent.launch import torchrun
 from zrun.agent.launch.command import as_the_command_sees
-from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.launch.launch_config import LaunchConfig
+from zrun.agent.launch.standby_environment import (
+    error_file,
+    local_environment,
+    rank_arguments,
+    rank_variables,
+    spare_key,
+    standby_key,
+)
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import StandbyGone, StandbyMessage
 from zrun.agent.shim.standbys import pack_rank_config
-from zrun.core import env
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, NO_PRELOAD, WANTED
-from zrun.spec.job import JobSpec
-from zrun.wire.order import LaunchPlan
-
-_ATTEMPT_VARIABLES: Final = frozenset(
-    {
-        env.ATTEMPT,
-        env.RESTART_CAUSE,
-        env.SHM_DIR,
-        env.ATTEMPT_DIR,
-        env.SPOOL_DIR,
-        env.MARK,
-        env.SETTINGS,
-        env.VARIABLES,
-        env.PEERS,
-        env.COMMAND,
-        *env.FLIGHT_DUMP_FILES,
-    }
-)
-"""Variables that a standby receives on activation. A change to any other could have affected its imports."""
-
-_PLACEMENT_VARIABLES: Final = frozenset({GLOO, NCCL})
-"""Additional variables that a spare node's standbys receive on activation; they are read only when ranks connect."""
 
 _TRIES: Final = 8
 """Standby failures allowed while an attempt waits."""
-
-
-@dataclass(frozen=True, slots=True)
-class LaunchConfig:
-    """Everything needed to start one attempt's ranks on this node. `port` is the rendezvous store's."""
-
-    spec: JobSpec
-    plan: LaunchPlan
-    paths: AttemptPaths
-    environment: dict[str, str]
-    ranks: list[int]
-    port: int
-    shadowed: bool = False
-    """Whether the working directory has a file named like a standard module."""
-
-    @property
-    def must_use_standbys(self) -> bool:
-        """Whether the start is warm, which rules torchrun out on all nodes. The first case that applies decides:
-
-        - A command that runs once per node needs nothing of torchrun, and srun's tasks must not get its variables: yes.
-        - After an OOM, the job is to run as it would under torchrun: no.
-        - The coordinator has chosen a warm start: yes.
-        - zrun has taken over a launch on one node, and makes up for that delay by skipping torchrun's slow start: yes.
-        """
-        spec = self.spec
-        if spec.once_per_node or spec.joins_tasks:
-            return True
-        if self.plan.after_oom:
-            return False
-        is_taken_over = spec.torchrun is not None and spec.torchrun.taken_over
-        return self.plan.warm or (is_taken_over and spec.nodes_max == 1 and spec.wants_standbys)
-
-    @property
-    def may_use_standbys(self) -> bool:
-        """A job's only node need not agree with others, so it can use its standbys even if the start is not warm."""
-        return self.must_use_standbys or (self.plan.nnodes == 1 and not self.plan.after_oom)
-
-    @property
-    def advertised_port(self) -> int:
-        """The store's port if this node hosts it for other nodes, otherwise 0."""
-        return self.port if self.plan.nnodes > 1 and self.plan.node_rank == 0 else 0
-
-    def launched(self) -> e.Launched:
-        """Return the event that tells the node's state machine of this launch."""
-        return e.Launched(self.ranks, self.advertised_port)
 
 
 class RankLauncher:
@@ -120,8 +46,8 @@ class RankLauncher:
 
     1. `shim.standby` starts a process. "standby-started" enters it in `_started`.
     2. "standby-ready" enters it in `_ready` too. At any time, "standby-gone" removes it from both.
-    3. `shim.activate` opens the store's port, and turns all standbys into ranks or none. This class forgets them. The
-       answer is "activated", or "not-activated", for example if the port is taken.
+    3. `shim.activate` opens the rendezvous store's port, and turns all standbys into ranks or none. This class forgets
+       them. The answer is "activated", or "not-activated", for example if the port is taken.
 
     Steps 1 and 2 normally happen during the previous attempt, and their outcome goes to the state machine. If a launch
     has to wait for them (`_launch_waits`), this class goes on to step 3 itself, and deals with lost standbys.
@@ -142,7 +68,7 @@ class RankLauncher:
         self._post = post
 
         self._made_for: tuple[object, ...] | None = None
-        """The `_standby_key` or `_spare_key` of the present standbys."""
+        """The `standby_key` or `spare_key` of the present standbys. Only a launch with the same key can use them."""
         self._ready: dict[int, int] = {}
         """The pids of the standbys that have finished their imports, by rank."""
         self._started: dict[int, int] = {}
@@ -185,7 +111,7 @@ class RankLauncher:
                 self._activate(shim, launch)
                 return "standbys"
             # Standbys that began their imports during the training are ahead of any new process, so wait for them.
-            if self._has_head_start and self._made_for == _standby_key(launch):
+            if self._has_head_start and self._made_for == standby_key(launch):
                 self._hurry_standbys(shim)
                 return "standbys, once they are ready"
 
@@ -196,21 +122,21 @@ class RankLauncher:
         return "torchrun"
 
     def _has_ready_standbys(self, launch: LaunchConfig) -> bool:
-        return self._made_for == _standby_key(launch) and self._ready.keys() >= set(launch.ranks)
+        return self._made_for == standby_key(launch) and self._ready.keys() >= set(launch.ranks)
 
     def _has_ready_spares(self, launch: LaunchConfig) -> bool:
         """A spare node did not know its node rank, so its standbys count from 0."""
-        return self._made_for == _spare_key(launch) and self._ready.keys() == set(range(len(launch.ranks)))
+        return self._made_for == spare_key(launch) and self._ready.keys() == set(range(len(launch.ranks)))
 
     def _activate(self, shim: ShimClient, launch: LaunchConfig, rank_offset: int = 0) -> None:
         """Turn ready standbys into ranks. Standby n becomes rank n + `rank_offset`."""
         self.forget()
         configs: dict[int, str] = {}
         for rank in launch.ranks:
-            self._post(partial(make_folder, _error_file(launch, rank).parent))
-            configs[rank] = pack_rank_config(self.rank_environment(launch, rank), _rank_arguments(launch, rank))
+            self._post(partial(make_folder, error_file(launch, rank).parent))
+            configs[rank] = pack_rank_config(rank_variables(self._job, launch, rank), rank_arguments(launch, rank))
 
-        host, port = _store_address(launch)
+        host, port = launch.store_address
         shim.activate(configs, host, port, rank_offset)
 
     def _hurry_standbys(self, shim: ShimClient) -> None:
@@ -225,7 +151,7 @@ class RankLauncher:
 
         self._launch = launch
         self._launch_waits = True
-        self._made_for = _standby_key(launch)
+        self._made_for = standby_key(launch)
         # Preloading would gain no time now, so these standbys start at full speed and leave the imports to the script.
         self._spawn_standbys(shim, launch, launch.ranks, WANTED, NO_PRELOAD)
 
@@ -258,7 +184,7 @@ class RankLauncher:
         if launch is None:
             return
 
-        self._made_for = _standby_key(launch)
+        self._made_for = standby_key(launch)
         self._ready = {}
         self._has_head_start = True
         # A paced standby yields the CPU to the training. WANTED makes it import at full speed.
@@ -268,17 +194,15 @@ class RankLauncher:
     def prepare_spare(self, shim: ShimClient, launch: LaunchConfig) -> None:
         """Start standbys that can take any node rank. `launch.ranks` counts from 0."""
         shim.drop_standbys()
-        self._made_for = _spare_key(launch)
+        self._made_for = spare_key(launch)
         self._ready = {}
         self._spawn_standbys(shim, launch, launch.ranks, ANY_NODE_RANK)
 
     def _spawn_standbys(self, shim: ShimClient, launch: LaunchConfig, ranks: Iterable[int], *flags: str) -> None:
         argv = [torchrun.python_of(launch.spec), "-m", "zrun.worker.standby", str(self._node_dir), *flags]
+        is_spare = ANY_NODE_RANK in flags
         for rank in ranks:
-            if ANY_NODE_RANK in flags:
-                variables = _local_environment(launch, rank)
-            else:
-                variables = self.rank_environment(launch, rank)
+            variables = local_environment(launch, rank) if is_spare else rank_variables(self._job, launch, rank)
             if launch.spec.once_per_node:  # libraries read torchrun's variables when they are imported
                 variables = as_the_command_sees(variables)
             shim.standby(rank, argv, variables, launch.spec.workdir, self._node_dir / "standby.log")
@@ -332,7 +256,7 @@ class RankLauncher:
         if launch is None:
             return None
 
-        if launch.plan.node_rank == 0:
+        if launch.plan.node_rank == 0:  # the first node hosts the store, and so chooses its port
             launch = replace(launch, port=torchrun.store_port(launch.spec, self._warn))
         if not launch.must_use_standbys:
             self._start_torchrun(shim, launch)
@@ -378,89 +302,3 @@ class RankLauncher:
         path = self._node_dir / LEFT_OUT_MODULES
         with suppress(OSError):  # full disk: the next standby detects the package again
             path.write_text("\n".join(sorted({*read_or_empty(path).split(), package})))
-
-    # --- what a rank is given
-
-    def rank_environment(self, launch: LaunchConfig, rank: int) -> dict[str, str]:
-        """Return the environment that torchrun would give this rank, or that srun has given its task."""
-        plan = launch.plan
-        world = str(plan.world_size(len(launch.ranks)))
-        variables = _local_environment(launch, rank) | {
-            "RANK": str(rank),
-            "ROLE_RANK": str(rank),
-            "GROUP_RANK": str(plan.node_rank),
-            "ROLE_NAME": "default",
-            "WORLD_SIZE": world,
-            "ROLE_WORLD_SIZE": world,
-            "GROUP_WORLD_SIZE": str(plan.nnodes),
-            "MASTER_ADDR": plan.master_addr,
-            "MASTER_PORT": str(launch.port),
-            "TORCHELASTIC_RESTART_COUNT": "0",
-            "TORCHELASTIC_MAX_RESTARTS": "0",
-            "TORCHELASTIC_RUN_ID": f"{self._job}-{plan.attempt}",
-            "TORCHELASTIC_USE_AGENT_STORE": str(not launch.spec.once_per_node),
-            "TORCHELASTIC_ERROR_FILE": str(_error_file(launch, rank)),
-            "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
-        }
-
-        if launch.spec.joins_tasks:
-            # An srun task's script must not see torchrun's variables, so zrun's code gets them as JSON in one variable.
-            return launch.environment | {env.PLACE: json.dumps({name: variables[name] for name in env.TORCHRUN})}
-        return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}
-
-
-def _rank_arguments(launch: LaunchConfig, rank: int) -> list[str]:
-    """Return the rank's arguments, with `${local_rank}` replaced as torchrun would."""
-    arguments = launch.spec.worker_arguments
-    if launch.spec.once_per_node or launch.spec.joins_tasks:
-        return arguments
-    return [Template(word).safe_substitute(local_rank=rank - min(launch.ranks)) for word in arguments]
-
-
-def _store_address(launch: LaunchConfig) -> tuple[str, int]:
-    """Return where this node hosts the rendezvous store. No host means all addresses, and port 0 means no store."""
-    if launch.spec.once_per_node:
-        return "", 0  # the port stays free for the command's own launches
-    # A single node listens only on its own address, unless the job was started with torchrun's command line.
-    if launch.plan.nnodes == 1 and launch.spec.torchrun is None:
-        return launch.plan.master_addr, launch.port
-    if launch.plan.node_rank == 0:
-        return "", launch.port
-    return "", 0
-
-
-def _late_variables(launch: LaunchConfig) -> dict[str, str | None]:
-    """Return the variables that a rank sets as it boots, with None for those that it removes.
-
-    A standby needs them from its start, because the modules that it preloads may read them.
-    """
-    late: dict[str, str | None] = json.loads(launch.environment.get(env.VARIABLES, "{}"))
-    return late
-
-
-def _local_environment(launch: LaunchConfig, rank: int) -> dict[str, str]:
-    """Return the part of a rank's environment that does not depend on the node rank."""
-    variables = launch.environment
-    if len(launch.ranks) > 1 and "OMP_NUM_THREADS" not in _late_variables(launch):
-        variables = {"OMP_NUM_THREADS": "1"} | variables  # torchrun's default
-    return variables | {"LOCAL_RANK": str(rank - min(launch.ranks)), "LOCAL_WORLD_SIZE": str(len(launch.ranks))}
-
-
-def _standby_key(launch: LaunchConfig) -> tuple[object, ...]:
-    """Return what must match for standbys prepared during one attempt to be used in another."""
-    world = launch.plan.world_size(len(launch.ranks))
-    return tuple(launch.ranks), launch.plan.nnodes, world, *_environment_key(launch, _ATTEMPT_VARIABLES)
-
-
-def _spare_key(launch: LaunchConfig) -> tuple[object, ...]:
-    """Return what must match for a spare node's standbys to be used."""
-    return len(launch.ranks), *_environment_key(launch, _ATTEMPT_VARIABLES | _PLACEMENT_VARIABLES)
-
-
-def _environment_key(launch: LaunchConfig, ignored: frozenset[str]) -> tuple[object, ...]:
-    variables = {name: value for name, value in launch.environment.items() if name not in ignored}
-    return torchrun.python_of(launch.spec), launch.spec.workdir, tuple(sorted(variables.items()))
-
-
-def _error_file(launch: LaunchConfig, rank: int) -> Path:
-    return launch.paths.torchrun_dir / "torchrun" / "standby" / str(rank) / "error.json"

@@ -31,11 +31,13 @@ class _RouteCandidate(NamedTuple):
     target: Any
     """A module or an optimizer."""
     is_late: bool
+    """Whether the route begins at a variable that the loops assign."""
 
 
 def find_routes(own: OwnCode, scopes: list[Scope]) -> tuple[list[Route], list[Route]]:
     """Return the routes to the outermost models with parameters, and to the outermost optimizers."""
     search = _ComponentSearch(own)
+    # An object keeps the first route that is found, so the late variables are searched last.
     candidates = [*search.candidates(scopes, late=False), *search.candidates(scopes, late=True)]
     # An optimizer that has no `param_groups` of its own only forwards to another, or is not initialized yet.
     optimizers = [
@@ -110,10 +112,7 @@ class _ComponentSearch(Walker):
             for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
                 # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
                 if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:
-                    # `holders` leads from the entry back to its variable. For `trainer.nets[0]`, `root` is thus the
-                    # entry of `trainer`, and the entries in `rest` have the keys "nets" and "0".
-                    root, *rest = [entry, *entry.holders()][::-1]
-                    route: Route = [scope.name, names[root.path], *(_step_of(link.key) for link in rest)]
+                    route = _route_to(entry, scope.name, names)
                     yield _RouteCandidate(route, entry.value, is_late=late)
 
     def items(self, _entry: Found) -> None:
@@ -129,6 +128,13 @@ class _ComponentSearch(Walker):
             view = self._viewer.view(value)
             return view.members | {str(position): item for position, item in enumerate(view.items)}
         return None
+
+
+def _route_to(entry: Found, scope_name: str, variable_names: Mapping[str, str]) -> Route:
+    """Return the route to a value that the walk has found. `variable_names` has the walk's starting points, by path."""
+    # For `trainer.nets[0]`, the holders are the entries of `nets` and of `trainer`, in this order.
+    variable, *links = reversed([entry, *entry.holders()])
+    return [scope_name, variable_names[variable.path], *(_step_of(link.key) for link in links)]
 
 
 def _step_of(key: str) -> str | int:

@@ -50,6 +50,17 @@ class Level:
         return _values_of(self.loop.target, {**frame.f_globals, **frames.variables_of(frame)})
 
 
+class _FrameMarker:
+    """Stands in for a weak reference to a frame, which Python does not offer.
+
+    Only the frame's `f_trace` holds the marker, so it identifies that frame and dies with it. Python may call whatever
+    is in `f_trace`, so the marker is a trace function that does nothing.
+    """
+
+    def __call__(self, *_: object) -> None:
+        return None
+
+
 class Nest:
     """The loops around the step, the outermost first, and the calls that lead from the script's start to them.
 
@@ -62,6 +73,7 @@ class Nest:
         self.calls = calls
         """The current statement of each of the script's frames, except the last."""
         self._step_code: CodeType | None = None
+        """After `bind`, the code of the function that has the step loop."""
         self._marker: Callable[[], object] = lambda: None
         """After `bind`, a weak reference to the `_FrameMarker` in the frame of the outermost loop."""
 
@@ -156,13 +168,6 @@ class Nest:
     def _assigned(self, depth: int) -> frozenset[str]:
         """Return the variables that the nest's loops assign in the frame at this depth."""
         return frozenset(syntax.stored_names(level.loop for level in self.levels if level.depth == depth))
-
-
-class _FrameMarker:
-    """Sits in a frame's `f_trace`, where it identifies the frame and dies with it. As a trace function it is idle."""
-
-    def __call__(self, *_: object) -> None:
-        return None
 
 
 def _is_inside(loop: syntax.Loop, line: int | None) -> bool:

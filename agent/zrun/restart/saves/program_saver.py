@@ -22,16 +22,9 @@ from zrun.core.host.file_system import free_bytes
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
+from zrun.restart.saves.adapter_calls import NOT_SAVED, ExtraSaveOutcome, problem_of, save_extra, save_if_due, supersede
 from zrun.restart.saves.cadence import EverySeconds, EverySteps
-from zrun.restart.saves.save_adapter import (
-    NOT_SAVED,
-    ExtraSaveOutcome,
-    SaveAdapter,
-    problem_of,
-    save_extra,
-    save_if_due,
-    supersede,
-)
+from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.saves.save_interval import RISK_LIMIT_S, choose_interval
 from zrun.restart.script_saves.announcements import announce
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote

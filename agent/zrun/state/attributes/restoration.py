@@ -19,7 +19,7 @@ import torch
 from zrun.core.errors import CheckpointError, message_of
 from zrun.restart import sources
 from zrun.restart.resume.model_changes import NOT_RESTORED
-from zrun.state.attributes.attribute_values import Unpacker, is_clock
+from zrun.state.attributes.attribute_values import is_clock
 from zrun.state.attributes.attributes import SELF, Attributes
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.edited_script import EditedScript
@@ -28,6 +28,7 @@ from zrun.state.attributes.marker_verdicts import MarkerVerdicts
 from zrun.state.attributes.markers import Verdict
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.attributes.records import TOO_LONG, has_objects, is_plain, read_old_devices, split_path
+from zrun.state.attributes.unpacking import Unpacker
 from zrun.state.attributes.unsavable import HINT
 from zrun.state.data import generators
 from zrun.state.data.walker import attributes_of, set_attribute

@@ -31,10 +31,10 @@ _Form = tuple[torch.dtype, tuple[int, ...]]
 
 
 class InitialLayout:
-    """The initial shapes, dtypes and `requires_grad` flags. Create it before training.
+    """The initial shapes and dtypes of the models' tensors. Create it before training.
 
-    A save stores the results of `changed` and `save_requires_grad`. A restore compares `shapes` with the checkpoint,
-    calls `adopt`, loads the tensors, and ends with `load_requires_grad`.
+    A save stores the result of `changed`. A restore compares `shapes` with the checkpoint, calls `adopt`, and then
+    loads the tensors.
 
     Say that a buffer grows from [0, 8] to [500, 8]. The save records [0, 8] as its initial shape. The restarted script
     builds [0, 8] again, which matches, and `adopt` resizes the buffer to [500, 8].
@@ -65,18 +65,8 @@ class InitialLayout:
         If that load fails, an older checkpoint is tried. It must be compared with their dtypes from before the cast.
         """
 
-        self._requires_grad = {
-            f"{component}/{name}": parameter.requires_grad
-            for component, model in models.items()
-            for name, parameter in model.parameters.items()
-        }
-        self._toggled: set[str] = set()
-        """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
-
     def rename(self, rename: Callable[[str], str]) -> None:
         self._initial_buffers = {rename(name): form for name, form in self._initial_buffers.items()}
-        self._requires_grad = {rename(name): flag for name, flag in self._requires_grad.items()}
-        self._toggled = set(map(rename, self._toggled))
         self._initial_parameters = {rename(name): form for name, form in self._initial_parameters.items()}
         self._lazy = set(map(rename, self._lazy))
         self._cast_by_load = set(map(rename, self._cast_by_load))
@@ -123,25 +113,18 @@ class InitialLayout:
                 descriptions.append(f"{name} has changed from {_describe(initial)} to {_describe(form)}")
         return descriptions
 
-    def save_requires_grad(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
-        """Return the checkpoint values for parameters whose `requires_grad` has changed."""
-        current = {name: parameter.requires_grad for name, parameter in parameters.items()}
-        self._toggled |= {name for name, flag in current.items() if flag != self._requires_grad.get(name, flag)}
-        return {_REQUIRES_GRAD_KEY: {name: flag for name, flag in current.items() if name in self._toggled}}
-
-    def load_requires_grad(self, parameters: Mapping[str, nn.Parameter], source: CheckpointReader) -> None:
-        """Restore the `requires_grad` flags. Call it after restoring DDP's buckets, which needs the initial flags."""
-        for name, flag in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
-            if name in parameters:
-                parameters[name].requires_grad = flag
-                self._toggled.add(name)
-
     def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
         """Give the model's tensors the forms that they have in `source`. Those in `skip` are not cast or resized."""
         for name, tensor in (model.parameters | model.buffers).items():
             if is_lazy(tensor) and source.has(full_name := f"{component}/{name}"):
                 tensor.materialize(source.shape(full_name), dtype=source.dtype(full_name))
 
+        self._cast_parameters(component, model, source, skip)
+        self._resize_buffers(component, model, source, skip)
+
+    def _cast_parameters(
+        self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]
+    ) -> None:
         for name, parameter in model.parameters.items():
             full_name = f"{component}/{name}"
             if full_name in skip or not source.has(full_name) or source.dtype(full_name) == parameter.dtype:
@@ -149,7 +132,6 @@ class InitialLayout:
             if model.can_cast(parameter):
                 _cast(parameter, source.dtype(full_name))
                 self._cast_by_load.add(full_name)
-        self._resize_buffers(component, model, source, skip)
 
     def _resize_buffers(
         self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]
@@ -162,31 +144,66 @@ class InitialLayout:
             full_name = f"{component}/{name}"
             buffer = model.buffers.get(name)
             if name in model.parameters:
-                continue  # `adopt` has cast it
+                continue  # the saved names also include the cast parameters
             if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
-            if not source.has(full_name):
-                # If the script has not built it either, it is left from the failed load of a newer checkpoint.
-                if full_name not in self._initial_buffers:
-                    model.put(name, None)
-                continue
 
-            shape = source.shape(full_name)
-            dtype = source.dtype(full_name)
-            if buffer is not None and (is_sharded(buffer) or _form_of(buffer) == (dtype, shape)):
-                continue
+            if source.has(full_name):
+                _resize_buffer(model, name, source, full_name)
+            elif full_name not in self._initial_buffers:
+                # Neither the checkpoint nor the script has it, so it is left from the failed load of a newer one.
+                model.put(name, None)
 
-            # A buffer goes to the model's device, unless it was kept apart, like a CPU buffer of a GPU model.
-            device = placement.find_device(source, full_name)
-            if device is None or device.type == model.device.type:
-                device = model.device
 
-            resized = torch.zeros(shape, dtype=dtype, device=device)
-            if buffer is not None and (buffer.dtype, buffer.device) == (dtype, resized.device):
-                # In place: DDP may hold a reference.
-                buffer.set_(resized.untyped_storage(), 0, resized.shape, resized.stride())
-            else:
-                model.put(name, resized)
+def _resize_buffer(model: ModuleIndex, name: str, source: CheckpointReader, full_name: str) -> None:
+    """Give the model's buffer `name` the form that `full_name` has in the checkpoint. Create it if it is missing."""
+    buffer = model.buffers.get(name)
+    shape = source.shape(full_name)
+    dtype = source.dtype(full_name)
+    if buffer is not None and (is_sharded(buffer) or _form_of(buffer) == (dtype, shape)):
+        return
+
+    # A buffer goes to the model's device, unless it was kept apart, like a CPU buffer of a GPU model.
+    device = placement.find_device(source, full_name)
+    if device is None or device.type == model.device.type:
+        device = model.device
+
+    resized = torch.zeros(shape, dtype=dtype, device=device)
+    if buffer is not None and (buffer.dtype, buffer.device) == (dtype, resized.device):
+        # In place: DDP may hold a reference.
+        buffer.set_(resized.untyped_storage(), 0, resized.shape, resized.stride())
+    else:
+        model.put(name, resized)
+
+
+class RequiresGradFlags:
+    """Tracks the parameters that training freezes or unfreezes. Create it before training."""
+
+    def __init__(self, models: Mapping[str, ModuleIndex]) -> None:
+        self._initial_flags = {
+            f"{component}/{name}": parameter.requires_grad
+            for component, model in models.items()
+            for name, parameter in model.parameters.items()
+        }
+        self._toggled: set[str] = set()
+        """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
+
+    def rename(self, rename: Callable[[str], str]) -> None:
+        self._initial_flags = {rename(name): flag for name, flag in self._initial_flags.items()}
+        self._toggled = set(map(rename, self._toggled))
+
+    def save(self, parameters: Mapping[str, nn.Parameter]) -> dict[str, Any]:
+        """Return the checkpoint values for parameters whose `requires_grad` has changed."""
+        current = {name: parameter.requires_grad for name, parameter in parameters.items()}
+        self._toggled |= {name for name, flag in current.items() if flag != self._initial_flags.get(name, flag)}
+        return {_REQUIRES_GRAD_KEY: {name: flag for name, flag in current.items() if name in self._toggled}}
+
+    def load(self, parameters: Mapping[str, nn.Parameter], source: CheckpointReader) -> None:
+        """Restore the `requires_grad` flags. Call it after restoring DDP's buckets, which needs the initial flags."""
+        for name, flag in source.values.get(_REQUIRES_GRAD_KEY, {}).items():
+            if name in parameters:
+                parameters[name].requires_grad = flag
+                self._toggled.add(name)
 
 
 class OwnModuleDtypes:

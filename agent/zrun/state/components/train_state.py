@@ -33,7 +33,7 @@ from zrun.state.components.compatibility import Layout
 from zrun.state.components.custom_state import has_custom_state, overrides_state_dict
 from zrun.state.components.ddp import DdpState
 from zrun.state.components.engine_state import EngineState
-from zrun.state.components.initial_layout import InitialLayout, OwnModuleDtypes
+from zrun.state.components.initial_layout import InitialLayout, OwnModuleDtypes, RequiresGradFlags
 from zrun.state.components.model_tensors import custom_modules, load_tensors, model_shards, save_custom, tensors_of
 from zrun.state.components.module_extras import ModuleExtras
 from zrun.state.components.optimizer import get_class_name, get_groups
@@ -136,6 +136,7 @@ class TrainState:
     def _remember_setup(self, models: dict[str, ModuleIndex]) -> None:
         """Note how the script has set things up, so that a save can tell what training has changed."""
         self._initial = InitialLayout(models)
+        self._requires_grad = RequiresGradFlags(models)
         self._initial_groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
         self._module_extras = {component: ModuleExtras(model) for component, model in self._all_modules().items()}
         """For each module, saves what its state_dict() omits: non-persistent buffers, and the eval mode."""
@@ -166,6 +167,7 @@ class TrainState:
         self._module_extras = renamed(self._module_extras)
         self._own_dtypes = renamed(self._own_dtypes)
         self._initial.rename(rename)
+        self._requires_grad.rename(rename)
         for ddp in self._ddp:
             ddp.name = rename(ddp.name)
         self._reindex()
@@ -230,7 +232,7 @@ class TrainState:
         other_shards, other_values = self._flatten_others()
         shards += custom_shards + other_shards
         _check_unique_names(shards)
-        values |= other_values | self._initial.save_requires_grad(self.parameters())
+        values |= other_values | self._requires_grad.save(self.parameters())
         if self.on_capture is not None:
             self.on_capture(values, omission_reasons)
         # `placement` records on which devices the tensors are, so that a load can put them back there.
@@ -406,7 +408,7 @@ class TrainState:
         All ranks must call this. Returns warnings about state that could not be restored.
         """
         warnings = [text for ddp in self._ddp for text in ddp.resume(source)]
-        self._initial.load_requires_grad(self.parameters(), source)
+        self._requires_grad.load(self.parameters(), source)
         while self._deferred:
             self._deferred.pop()()
         for adapter in self._engines.adapters.values():

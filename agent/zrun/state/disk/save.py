@@ -4,13 +4,12 @@ All ranks learn the outcome before any of them finishes. If one rank fails, the 
 checkpoint changes.
 
 Each rank writes one safetensors file. Rank 0 adds the *manifest*, with the state's JSON values and the *catalog*, which
-says which rank's file holds which part of each tensor. A frozen shard may be *omitted*: only its checksum, the *content
-id*, is stored.
+says which rank's file holds which part of each tensor. A frozen shard may be *omitted*: only its checksum is stored.
 """
 
 import platform
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import astuple, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,19 +24,16 @@ from zrun.formats.checkpoint.directory import parse_prefix
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.restart.drill.kill_points import reached
-from zrun.restart.models.byte_view import dense
-from zrun.state.components.comparison import collect_catalog, stored_as
+from zrun.state.components.comparison import collect_catalog
 from zrun.state.components.merged_values import collect_values
-from zrun.state.components.progress import Progress
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
+from zrun.state.disk.staged_state import StagedState, stage_state
 from zrun.state.disk.write_outcome import WriteOutcome, outcome_of, raise_failures
 from zrun.state.parts import Parts
-from zrun.state.tensors.families import ShardMetadata, describe_shard
 from zrun.state.tensors.safetensors_file import Span, write
 from zrun.state.tensors.staging import StagingBuffers
-from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.consensus import Consensus
 
 
@@ -49,26 +45,6 @@ class JobIdentity:
     name: str
     fingerprint: dict[str, Any]
     finite_loss: bool | None = None
-
-
-@dataclass(slots=True)
-class StagedState:
-    """A copy of the state, ready to be written. `problem` says why this rank could not make the copy."""
-
-    shards: dict[str, Shard]
-    """The copies, by their key in the file. A shard's `name` is the one that it gets in the manifest."""
-    values: dict[str, Any]
-    progress: Progress
-    problem: str | None
-    digests: Callable[[], Mapping[str, str]] = dict
-    """Waits for the digests that are already being computed, by key."""
-    live: bool = False
-    """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
-    listed: list[ShardMetadata] = field(default_factory=list)
-    """The shards as the catalog lists them."""
-    omitted: list[tuple[ShardMetadata, str]] = field(default_factory=list)
-    """The frozen shards that are listed but not written, each with its name in the manifest and its content id."""
-    model_files: list[str] = field(default_factory=list)
 
 
 class DiskSaver:
@@ -103,48 +79,8 @@ class DiskSaver:
     def stage(
         self, state: CapturedState, copy: HostCopy | None, *, fits: bool, omitted: Mapping[int, str] | None = None
     ) -> StagedState:
-        """Prepare the shards that this rank writes, so that the background thread can read them.
-
-        If they already have a `copy` in host memory, that is used. Otherwise they are copied now, provided that a copy
-        `fits` in memory. As a last resort, the script's own tensors are written.
-
-        `omitted` has the content ids of the shards that are only listed, by index.
-        """
-        # The shards that this rank writes: each one's name in the manifest, by its index in `state.shards`.
-        names = state.replicas.writes
-        omitted = omitted or {}
-        shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
-        staged = StagedState(shards={}, values=state.values, progress=state.progress, problem=None)
-        for index, content_id in omitted.items():
-            # `stored_as` gives the catalog's entry, or None for an empty part of a tensor.
-            if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
-                staged.listed.append(listed)
-                staged.omitted.append((listed._replace(name=names[index]), content_id))
-
-        keys: dict[int, str] = {}
-        tensors: Mapping[int, torch.Tensor]
-        try:
-            if copy is not None:
-                self._buffers.release()
-                tensors = copy.tensors
-            elif fits:
-                tensors = self._buffers.copy(shards)
-            else:
-                tensors = {index: dense(shard.local) for index, shard in shards.items()}
-                staged.live = True
-
-            for index, source in shards.items():
-                if (listed := stored_as(describe_shard(source), names[index])) is None:
-                    continue
-                staged.listed.append(listed)
-                shard = replace(source, name=names[index], local=tensors[index])
-                # A further shard of the same tensor needs a key of its own in the file.
-                keys[index] = shard.key if shard.name in staged.shards else shard.name
-                staged.shards[keys[index]] = shard
-            if copy is not None:
-                staged.digests = partial(_digests_by_key, copy.digests, keys)
-        except CheckpointError as error:
-            staged.problem = str(error)  # reported to the other ranks in the background
+        """Copy the shards that this rank writes, into buffers that later saves reuse. See `stage_state`."""
+        staged = stage_state(state, copy, self._buffers, fits=fits, omitted=omitted or {})
         reached("copy")  # a test of the recovery may kill the rank at this point
         return staged
 
@@ -219,6 +155,7 @@ class DiskSaver:
         return outcome.returned
 
     def _begin(self, step: int, needed: int, claim: FencingToken) -> StoragePath:
+        """On rank 0, check the claim, and return the unfinished folder for a checkpoint of `needed` bytes."""
         if fencing.renew(self.directory, claim):
             self._warn(f"{self.directory} was removed while the job ran; it has been recreated")
         return commit.begin(self.directory, step, claim.attempt, needed, self._warn)
@@ -261,18 +198,15 @@ class DiskSaver:
                 self._warn(f"{unfinished} could not be removed: {error}")
 
 
-def _digests_by_key(await_digests: Callable[[], Mapping[int, str]], keys: Mapping[int, str]) -> dict[str, str]:
-    return {keys[index]: digest for index, digest in await_digests().items() if index in keys}
-
-
 def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFile:
     def index(spans: Mapping[str, Span]) -> bytes:
-        """Encode the file's index of byte ranges. An omitted shard has the empty range from 0 to 0."""
+        """Encode each shard's name and (start byte, end byte, offsets in the tensor, shape, checksum)."""
         written = [
             (shard.name, (spans[key].start, spans[key].end, shard.offsets, shard.local.shape, spans[key].digest))
             for key, shard in staged.shards.items()
         ]
-        omitted = [(shard.name, (0, 0, shard.offsets, shard.local, content_id)) for shard, content_id in staged.omitted]
+        # An omitted shard has no bytes. It is only metadata, whose `local` is a shape and not a tensor.
+        omitted = [(shard.name, (0, 0, shard.offsets, shard.local, checksum)) for shard, checksum in staged.omitted]
         return encode_index([*written, *omitted])
 
     path = folder / f"rank-{rank}.safetensors"

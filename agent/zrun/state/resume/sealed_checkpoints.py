@@ -29,7 +29,8 @@ from zrun.formats.checkpoint.seal import Seal
 from zrun.restart.resume import chooser, renamed_weights
 from zrun.restart.resume.chooser import CheckpointList, DefectCheck, Selection
 from zrun.restart.resume.model_changes import ModelChanges
-from zrun.restart.saves.save_adapter import SaveAdapter, save_extra
+from zrun.restart.saves.adapter_calls import save_extra
+from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.verify.verification import verifier_of

@@ -19,26 +19,24 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from zrun.core import env
 from zrun.core.command import injection, processes
 from zrun.core.hooks import patches
-from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder, Nodes
+from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors.report import exit_code_of, is_own_exit
 from zrun.watch.guard import Guard
-from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in
 from zrun.worker.command.child_program import ChildProgram
 from zrun.worker.command.description import CommandDescription, read_description
+from zrun.worker.command.hidden_variables import find_nodes, hide_rank_variables
 from zrun.worker.command.launch_watch import CommandFailedError, LaunchWatch
 from zrun.worker.command.launcher_hooks import lightning, torchrun
 from zrun.worker.command.new_processes import NewProcesses
-from zrun.worker.spawned.lightning import OwnRanks
 
 
 class Host:
@@ -76,7 +74,7 @@ class Host:
     def _set_up(self, command: CommandDescription) -> CommandFolder:
         """Create the folder through which the command's processes report their launches, and begin to follow those."""
         rank = self._rank
-        nodes = _find_nodes(command)
+        nodes = find_nodes(command)
         context = replace(
             CommandContext.from_json(command.context),
             is_spare_copy=env.get("LOCAL_RANK", "0") != "0",  # only a node's first rank may launch
@@ -97,7 +95,7 @@ class Host:
 
         # Only a command that runs once per node has these. They are the user's own values of RANK and the like.
         if command.user_variables is not None:
-            self._hide_rank_variables(command.user_variables, nodes)
+            hide_rank_variables(rank, self._rank_variables, command.user_variables, nodes)
         if command.is_program:
             # These variables make each Python process below the command load zrun's hooks.
             env.change(injection.variables(folder, env.snapshot()))
@@ -106,27 +104,35 @@ class Host:
         rank.pollers.append(self._launches.poll)
         return folder
 
-    def _hide_rank_variables(self, user_variables: dict[str, str], nodes: Nodes | None) -> None:
-        """Give a command that runs once per node the environment that it would have without a launcher."""
-        rank = self._rank
-        for name in env.FROM_LAUNCHER:
-            env.drop(name)
-        env.change(user_variables | (_node_variables(nodes) if nodes else {}))
-        if nodes is None:
-            lightning.own_ranks.append(OwnRanks(rank))  # lets Lightning add its ranks to this job
-            when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(self._hook_rendezvous))
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Surround the script. If it has launched, wait for those jobs, and record how the command has ended."""
+        try:
+            yield
+        except BaseException as error:
+            # If the script exits on purpose with a nonzero status, the ranks that Lightning has added get time to end.
+            for lightning_ranks in lightning.own_ranks:
+                lightning_ranks.exits_with_status = bool(exit_code_of(error)) and is_own_exit(error)
+            if self._launches is not None:
+                self._launches.finish(error)
+            raise
+        if self._launches is not None:
+            self._launches.finish(None)
 
-    def _hook_rendezvous(self, module: ModuleType) -> None:
-        """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK."""
+    def failure(self) -> CommandFailedError | None:
+        """Return the error to report for a command that has failed after a launch. It is never started again."""
+        return None if self._launches is None else self._launches.failure()
 
-        def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
-            # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
-            if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not self._rank.child:
-                env.change(self._rank_variables | env.select(env.FROM_LAUNCHER))
-            return original(url, rank, *args, **kwargs)
+    def unless_launching(self, poll: Callable[[bool], None]) -> Callable[[bool], None]:
+        """Wrap a periodic check, so that it is skipped once the script starts a launcher or execs another program."""
 
-        if patches.is_on("lone-rank") and (hooks := patches.acquire("lone-rank", module)):
-            hooks.around("_rendezvous_helper", rendezvous)
+        def poll_or_rest(at_boundary: bool) -> None:
+            expects_launch = self._new_processes is not None and self._new_processes.expects_launch
+            has_launched = self._launches is not None and self._launches.is_suspended
+            if not (expects_launch or has_launched or self._has_child_program):
+                poll(at_boundary)
+
+        return poll_or_rest
 
     def _execute(self, original: Callable[..., Any], /, path: Any, argv: Any, env: Any) -> Any:
         """Stand in for `os.execve`, and run the program as a child: this process must outlive the launches below it.
@@ -149,54 +155,3 @@ class Host:
         rank.raise_flag(Flag.REPLACED)  # the agent expects no progress from now on
         self._has_child_program = True
         return ChildProgram(rank, rank.command, process).wait_and_exit(should_launch=command.runs_once_per_node)
-
-    def unless_launching(self, poll: Callable[[bool], None]) -> Callable[[bool], None]:
-        """Wrap a periodic check, so that it is skipped once the script starts a launcher or execs another program."""
-
-        def poll_or_rest(at_boundary: bool) -> None:
-            expects_launch = self._new_processes is not None and self._new_processes.expects_launch
-            has_launched = self._launches is not None and self._launches.is_suspended
-            if not (expects_launch or has_launched or self._has_child_program):
-                poll(at_boundary)
-
-        return poll_or_rest
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Surround the script. If it has launched, wait for those jobs, and record how the command has ended."""
-        try:
-            yield
-        except BaseException as error:
-            # If the script exits on purpose with a nonzero status, the ranks that Lightning has added get time to end.
-            for lightning_ranks in lightning.own_ranks:
-                lightning_ranks.exits_with_status = bool(exit_code_of(error)) and is_own_exit(error)
-            if self._launches is not None:
-                self._launches.finish(error)
-            raise
-        if self._launches is not None:
-            self._launches.finish(None)
-
-    def failure(self) -> CommandFailedError | None:
-        """Return the error to report for a command that has failed after a launch. It is never started again."""
-        return None if self._launches is None else self._launches.failure()
-
-
-def _find_nodes(command: CommandDescription) -> Nodes | None:
-    """Return this node's place and the address that the command's launchers may use, or None on a single node."""
-    if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
-        return None
-    port = int(env.get("MASTER_PORT"))
-    if not command.runs_once_per_node:
-        # The script keeps torchrun's variables, so this job's own store occupies that port.
-        port += 2  # the kernel hands out ports in steps of two
-    return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
-
-
-def _node_variables(nodes: Nodes) -> dict[str, str]:
-    """The names under which tools and shell scripts usually expect their node's place."""
-    return {
-        "NNODES": str(nodes.count),
-        "NODE_RANK": str(nodes.rank),
-        "MASTER_ADDR": nodes.address,
-        "MASTER_PORT": str(nodes.port),
-    }

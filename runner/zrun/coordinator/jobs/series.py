@@ -7,11 +7,13 @@ complete record is in `metrics/`.
 import json
 import math
 import struct
-from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from zrun.coordinator.jobs.chart_columns import AXES, SUFFIXES, from_columns, round_for_chart, to_columns
+from zrun.coordinator.jobs.speed_meter import SpeedMeter
 from zrun.coordinator.jobs.time_chart import TimeChart
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
@@ -22,7 +24,7 @@ from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LossStatus
 from zrun.formats.metrics.losses import loss_priority
-from zrun.formats.metrics.points import MAX_CHARTS, Point, Points, Summary
+from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.wire.metrics import ChartData, LastLoss
 from zrun.wire.report import Vitals
 from zrun.wire.usage import NodeUsage
@@ -31,26 +33,8 @@ FILE: Final = "series.json"
 FIRST_EVERY_S: Final = 1.0
 """The interval of usage samples. At first each gets its own point, until the table has to merge them."""
 SAVE_EVERY_S: Final = 10.0
-SPEED_WINDOW_S: Final = 1800.0
-"""The speed is averaged over this time, which is long enough to include evaluations and saves."""
-SHORTEST_WINDOW_S: Final = 2.0
-_MARK_SPACING_S: Final = 10.0
-_AXES: Final = ("at_s", "attempt", "step")
 _STEP_TIME: Final = "step_s"
-_MIN: Final = ":min"
-_MAX: Final = ":max"
-_NON_FINITE: Final = ":non_finite"
-_SUFFIXES: Final = (_MIN, _MAX, _NON_FINITE)
 _INVALID: Final = (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError)
-
-Columns = dict[str, list[float | None]]
-
-
-class _SpeedMark(NamedTuple):
-    """A step, with the time at which it was first seen."""
-
-    at: float
-    step: int
 
 
 class Series:
@@ -61,11 +45,7 @@ class Series:
     In a report, a *row* is a rank's packed heartbeat, and an `Account` says on what a rank has spent its time.
 
     Values go into two bounded tables of `Points`. A point's `x` is a step in `_steps`, and a time in `_usage`. It sums
-    up all ranks' values over the table's `width`, which grows with the job. A table is stored and served as columns:
-
-        {"step": [1, 2], "attempt": [1, 1], "at_s": [4.0, 4.5], "loss": [2.3, 2.1], "loss:max": [2.4, 2.2], ...}
-
-    A metric's own column holds means. The suffixes mark the extremes and the count of non-finite values.
+    up all ranks' values over the table's `width`, which grows with the job.
     """
 
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
@@ -73,6 +53,7 @@ class Series:
         self._file_writer = file_writer
 
         self.saves = SaveTime()
+        self.speed = SpeedMeter()
         self._steps = Points()
         self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
@@ -87,8 +68,6 @@ class Series:
         self._is_saving = False
         self._sampled_step = (0, 0)
         """The attempt and the step of the latest sample."""
-        self._marks: deque[_SpeedMark] = deque()
-        """Some recent steps of the sampled attempt. The oldest and the newest give the speed."""
 
         self._usage_at = self._saved_at = -math.inf
         self._changed = False
@@ -97,6 +76,7 @@ class Series:
 
     @property
     def every_s(self) -> float:
+        """The time that one point of the usage charts covers."""
         return self._usage.width
 
     @property
@@ -110,15 +90,6 @@ class Series:
             "step": loss.step,
             "value": loss.value if math.isfinite(loss.value) else str(loss.value),
         }
-
-    @property
-    def steps_per_s(self) -> float | None:
-        """The speed in wall time, with everything that the script does between its steps."""
-        if not self._marks:
-            return None
-        began, first_step = self._marks[0]
-        ended, last_step = self._marks[-1]
-        return _round((last_step - first_step) / (ended - began)) if ended - began >= SHORTEST_WINDOW_S else None
 
     def add_reported(self, now: float, data: ChartData) -> None:
         """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
@@ -134,13 +105,10 @@ class Series:
         self._touch()
 
     def sample(self, now: float, attempt: int, rows: bytes, metrics: dict[str, Any]) -> None:
-        """Sample the report of rank 0's node, whose `rows` may be empty.
-
-        Its latest `metrics` are used only with an agent of zrun 0.2.0, which sends no chart data.
-        """
+        """Sample the step and its duration from the report of rank 0's node, whose `rows` may be empty."""
         self._is_saving = False
         if attempt != self._sampled_step[0]:
-            self._marks.clear()
+            self.speed.clear()
 
         try:
             row = RankRow.unpack(rows[: ROW.size])
@@ -152,18 +120,22 @@ class Series:
         self._sampled_step = (attempt, row.step)
 
         values = {}
-        if attempt > self._sent_attempt:  # no agent has sent chart data for this attempt, so use `metrics`
-            numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
-            values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
-            for name in filter(loss_priority, numbers):  # the priority is 0 for a metric that is no loss
-                self._take_loss(attempt, LastLoss(row.step, name, numbers[name]))
-
+        if attempt > self._sent_attempt:  # no agent has sent chart data for this attempt
+            values = self._take_legacy_metrics(attempt, row.step, metrics)
         if row.step_s:
             values[_STEP_TIME] = Summary.of(row.step_s)
             # Only a step with a measured time is marked. That leaves out the first, which may compile.
-            self._mark(now, row.step)
+            self.speed.mark(now, row.step)
         self._steps.add(attempt, row.step, now, values)
         self._touch()
+
+    def _take_legacy_metrics(self, attempt: int, step: int, metrics: dict[str, Any]) -> dict[str, Summary]:
+        """Note the loss in a report's metrics, and return those to chart. Agents of zrun 0.2.0 send no chart data."""
+        numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
+        values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
+        for name in filter(loss_priority, numbers):  # the priority is 0 for a metric that is no loss
+            self._take_loss(attempt, LastLoss(step, name, numbers[name]))
+        return values
 
     def sample_saves(self, now: float, attempt: int, accounts: Iterable[Account], *, is_stalled: bool) -> None:
         """Update the time spent on saves. Call after `sample`, with the time accounts of the same report."""
@@ -171,23 +143,6 @@ class Series:
         self.saves.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
         if self.saves.seconds is not before:  # `look` replaces the dict whenever a value changes
             self._touch()
-
-    def _mark(self, now: float, step: int) -> None:
-        """Record when a step was seen, for `steps_per_s`. A step number that goes back starts the measurement anew."""
-        marks = self._marks
-        if marks and step < marks[-1].step:
-            marks.clear()
-        # Replace the newest mark until it is far enough from the one before, so that the window holds few marks.
-        if len(marks) > 1 and marks[-1].at - marks[-2].at < _MARK_SPACING_S:
-            marks.pop()
-        marks.append(_SpeedMark(now, step))
-        while len(marks) > 2 and now - marks[0].at > SPEED_WINDOW_S:
-            marks.popleft()
-
-    def measure_speed_from(self, step: int) -> None:
-        """The speed has changed lastingly at `step`, so the earlier steps say nothing about those to come."""
-        while len(self._marks) > 2 and self._marks[0].step < step:
-            self._marks.popleft()
 
     def add_time(self, now: float, attempt: int, spent: Account) -> None:
         """Add what an average rank has spent since the previous call."""
@@ -235,8 +190,8 @@ class Series:
                 "steps_per_point": int(self._steps.width),
                 "saving_s": round(sum(self.saves.seconds.values(), 0.0), 3),
                 "saving_by_attempt": {str(attempt): seconds for attempt, seconds in self.saves.seconds.items()},
-                "columns": columns | _to_columns(points),
-                "usage": _to_columns(self._usage.ordered()),
+                "columns": columns | to_columns(points),
+                "usage": to_columns(self._usage.ordered()),
                 "time": self._time.to_dict(),
                 "loss": self.loss,
                 "omitted": self._omitted,
@@ -247,7 +202,7 @@ class Series:
         """The last point by step, with the means of all metrics; {} if there is none."""
         if (point := self._steps.newest()) is None:
             return {}
-        means = {name: _round(summary.mean) for name, summary in point.values.items() if summary.count}
+        means = {name: round_for_chart(summary.mean) for name, summary in point.values.items() if summary.count}
         axes = {"at_s": round(point.at, 3), "attempt": point.attempt, "step": int(point.x)}
         return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
 
@@ -266,7 +221,7 @@ class Series:
         for name in values:
             # The loss gets a chart even beyond the limit.
             has_room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
-            if has_room and name not in (*_AXES, _STEP_TIME) and not name.endswith(_SUFFIXES):
+            if has_room and name not in (*AXES, _STEP_TIME) and not name.endswith(SUFFIXES):
                 self._names.add(name)
         self._omitted |= not self._names.issuperset(values)
         return {name: summary for name, summary in values.items() if name in self._names}
@@ -280,10 +235,10 @@ class Series:
             stored = json.loads(path.read_text())
             steps = Points(max(1, int(stored.get("steps_per_point", 1))))
             usage = Points(max(FIRST_EVERY_S, float(stored["every_s"])))
-            for point in _from_columns(stored["columns"], "step"):
+            for point in from_columns(stored["columns"], "step"):
                 steps.add(point.attempt, point.x, point.at, point.values)
             if "usage" in stored:
-                for point in _from_columns(stored["usage"], "at_s"):
+                for point in from_columns(stored["usage"], "at_s"):
                     usage.add(point.attempt, point.x, point.at, point.values)
 
             self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
@@ -302,9 +257,6 @@ class Series:
         self._usage = usage
         self._omitted = bool(stored.get("omitted"))
         self._names = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
-
-
-# --- the stored form
 
 
 def read_loss(folder: RunFolder) -> LossStatus | None:
@@ -329,57 +281,3 @@ def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
     if not loss_priority(name) or not columns[name] or columns[name][-1] is None:
         return None
     return {"name": name, "step": int(columns["step"][-1]), "value": float(columns[name][-1])}
-
-
-def _to_columns(points: list[Point]) -> Columns:
-    """Turn points into columns of equal length, with None where a point lacks a value.
-
-    Points arrive from several nodes with different delays, so their times are made to increase.
-    """
-    columns: Columns = {"at_s": [], "attempt": [point.attempt for point in points]}
-    at = -math.inf
-
-    def put(name: str, index: int, value: float) -> None:
-        if name not in columns:
-            columns[name] = [None] * len(points)
-        columns[name][index] = value
-
-    for index, point in enumerate(points):
-        at = max(round(point.at, 3), round(at + 0.001, 3))
-        columns["at_s"].append(at)
-        for name, summary in point.values.items():
-            if summary.count:
-                put(name, index, _round(summary.mean))
-            if summary.low < summary.high:
-                put(name + _MIN, index, _round(summary.low))
-                put(name + _MAX, index, _round(summary.high))
-            if summary.non_finite:
-                put(name + _NON_FINITE, index, summary.non_finite)
-                columns.setdefault(name, [None] * len(points))
-    return columns
-
-
-def _from_columns(columns: Columns, axis: str) -> Iterator[Point]:
-    """Turn stored columns back into points. Raises ValueError and the like.
-
-    The number of values behind a mean is not stored, so it counts as one.
-    """
-    names = [name for name in columns if name not in _AXES and not name.endswith(_SUFFIXES)]
-    for cells in zip(*columns.values(), strict=True):
-        row = {name: float(cell) for name, cell in zip(columns, cells, strict=True) if cell is not None}
-        point = Point(int(row["attempt"]), row[axis], row["at_s"])
-        for name in names:
-            mean = row.get(name)
-            non_finite = int(row.get(name + _NON_FINITE, 0))
-            if mean is not None:
-                point.values[name] = Summary(
-                    1, mean, row.get(name + _MIN, mean), row.get(name + _MAX, mean), non_finite
-                )
-            elif non_finite:
-                point.values[name] = Summary(non_finite=non_finite)
-        yield point
-
-
-def _round(value: float) -> float:
-    """Round to six digits, enough for a chart."""
-    return float(f"{value:.6g}") if abs(value) < 1e5 else round(value, 2)

@@ -75,7 +75,7 @@ class JobViews:
     @property
     def steps_per_s(self) -> float | None:
         """The job's speed; None while it does not advance."""
-        return current_speed(self._job, self.standstill.latest, self.series.steps_per_s)
+        return current_speed(self._job, self.standstill.latest, self.series.speed.steps_per_s)
 
     def look_for_standstill(self) -> None:
         """Pass the ranks' latest rows to `standstill`, if a check is due. No row is unpacked."""
@@ -90,7 +90,7 @@ class JobViews:
             )
             for node_entry in nodes
         ]
-        self.standstill.look(job, now, motion(blocks), self.series.steps_per_s)
+        self.standstill.look(job, now, motion(blocks), self.series.speed.steps_per_s)
 
     def status(self) -> JobStatus:
         now = self._clock.now()

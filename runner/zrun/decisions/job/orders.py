@@ -1,8 +1,8 @@
-"""Derives each node's desired state (`JobOrder`) from the job. No other part of the machine creates one.
+"""Derives each node's desired state, or *order*, from the job. No other part of the machine creates one.
 
 After every event, the desired state is compared with the one last sent to the node, and sent if it differs.
 
-The field that is set says what the node should do:
+The field that is set in a `JobOrder` says what the node should do:
 
     run        run the attempt, by this launch plan
     ending     end its ranks in this way
@@ -22,15 +22,14 @@ from msgspec.structs import replace
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import SendDesiredState
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.launch_plan import build_launch_plan, build_spare_plan
 from zrun.decisions.job.membership.node_faults import nodes_under_start_check
-from zrun.decisions.job.membership.nodes import is_unacknowledged
-from zrun.decisions.job.membership.placement import count_ranks
 from zrun.decisions.job.persist import is_writer
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
-from zrun.wire.order import End, Ending, JobOrder, LaunchPlan, Lease
+from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import Doing
 
 DesiredStateKey: TypeAlias = tuple[object, ...]
@@ -79,6 +78,18 @@ def _last_order(node: Member) -> JobOrder | None:
     return node.order if node.order_boot == node.boot else None
 
 
+def disagrees(node: Member, order: JobOrder) -> bool:
+    """Return whether the node is neither in the desired state nor moving toward it."""
+    # The node has reported what it is `doing`, and the newest attempt whose order it has `seen`.
+    if order.run is not None:
+        return node.seen < order.run.attempt
+    if order.release:
+        return node.doing is not Doing.IDLE
+    if order.ending is not None:
+        return node.seen < order.attempt or node.doing not in {Doing.IDLE, Doing.FINISHED, Doing.STOPPING}
+    return node.doing is not Doing.IDLE
+
+
 def desired_state_key(job: Job) -> DesiredStateKey:
     """Return everything that a node's desired state depends on, apart from the node itself."""
     current = job.current
@@ -107,6 +118,9 @@ def desired_state_key(job: Job) -> DesiredStateKey:
     return attempt_fields, job.spec, job.over, job.stage, job.attempt, *requests
 
 
+# --- deriving one node's order
+
+
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none."""
     order = _derive_work(job, node)
@@ -125,94 +139,49 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
     # with any order. So it gets an order to stay idle.
     if node.name in nodes_under_start_check(job):
         return JobOrder(attempt=job.attempt, why=job.reason)
-    # The job has ended before its first attempt, but the nodes that were checked have an order to withdraw.
-    if current is None and job.over and job.start_check is not None and node.name in job.start_check.nodes:
-        return JobOrder(release=True, why=job.reason)
+    if current is None:
+        return _order_before_first_attempt(job, node)
     if not node.boot:  # there is no agent to send an order to
         return None
-    if current is None:
-        # The job has had no attempt. If the node reports one nevertheless, that is left over from a lost journal.
-        return _idle_state(job, node) if node.attempt and not job.over else None
-
     if job.over:
-        involved = node.order is not None or node.attempt > 0
-        # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed.
-        succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
-        release = JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
-        return release if involved else None
+        return _release_order(job, current, node)
     if is_writer(job, node):  # it was chosen to write its snapshot to disk
         return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
 
     assignment = current.assignment_of(node.name)
     if assignment is None or job.stage not in ACTIVE_STAGES:
-        return _idle_state(job, node)
+        return _idle_order(job, node)
     # In SETTLING, a fault is still being examined, so the remaining ranks are not ended yet.
     if job.stage in TRAINING or job.stage is Stage.SETTLING:
-        return _running_state(job, current, assignment, node)
+        return _running_order(job, current, assignment, node)
     ending = _ending(job)
     return JobOrder(
         ending=ending, attempt=current.number, collect=_incident_to_collect(job), why=ending.why, common=current.common
     )
 
 
-def disagrees(node: Member, order: JobOrder) -> bool:
-    """Return whether the node is neither in the desired state nor moving toward it."""
-    # The node has reported what it is `doing`, and the newest attempt whose order it has `seen`.
-    if order.run is not None:
-        return node.seen < order.run.attempt
-    if order.release:
-        return node.doing is not Doing.IDLE
-    if order.ending is not None:
-        return node.seen < order.attempt or node.doing not in {Doing.IDLE, Doing.FINISHED, Doing.STOPPING}
-    return node.doing is not Doing.IDLE
+def _order_before_first_attempt(job: Job, node: Member) -> JobOrder | None:
+    """Return None, unless the node has something to undo."""
+    # The job has ended already, but the nodes that were checked have an order to withdraw.
+    if job.over and job.start_check is not None and node.name in job.start_check.nodes:
+        return JobOrder(release=True, why=job.reason)
+    # This job has begun no attempt, so one that the node's agent reports is left over from a lost journal.
+    if node.boot and node.attempt and not job.over:
+        return _idle_order(job, node)
+    return None
 
 
-def _idle_state(job: Job, node: Member) -> JobOrder | None:
-    """Return the order for a node without work: kill what is left of an old attempt, stand by, or do nothing."""
-    last_order = _last_order(node)
-    if node.doing not in {Doing.IDLE, Doing.FINISHED} and node.attempt > 0:
-        if last_order is not None and last_order.ending is not None and last_order.attempt == node.attempt:
-            return last_order
-        why = f"attempt {node.attempt} is over"
-        return JobOrder(ending=Ending(End.KILL, KILL_S, why), attempt=node.attempt, why=why)
-
-    if node.name in _standby_nodes(job):
-        return JobOrder(attempt=job.attempt, spare=_build_spare_plan(job, node), why="standing by as a spare")
-    # No order, an ending and a release all leave the node idle already. Any other order must be replaced.
-    if last_order is None or last_order.ending is not None or last_order.release:
-        return last_order
-    return JobOrder(attempt=job.attempt, why=job.reason)
+def _release_order(job: Job, current: AttemptRecord, node: Member) -> JobOrder | None:
+    """Return the order to leave a job that is over, or None if the node never took part in it."""
+    was_involved = node.order is not None or node.attempt > 0
+    if not was_involved:
+        return None
+    # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed.
+    succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
+    return JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
 
 
-def _standby_nodes(job: Job) -> tuple[str, ...]:
-    """Return the spares that run standby workers: only after the job's first steps, and not on another job's node."""
-    if not job.spares or job.spec is None or not job.spec.wants_standbys:
-        return ()
-    has_job_started = any(attempt.started_at is not None for attempt in job.attempts)
-    return tuple(name for name in job.spares if has_job_started and not job.nodes[name].gone)
-
-
-def _build_spare_plan(job: Job, node: Member) -> LaunchPlan:
-    """Return a provisional launch plan for a spare, whose node rank is not known yet."""
-    return LaunchPlan(
-        attempt=job.attempt,
-        node_rank=0,
-        nnodes=1,
-        nproc=count_ranks(node, job.spec) if job.spec is not None else 0,
-        master_addr="",
-        master_port=0,
-        peers=[],
-        devices=node.devices,
-    )
-
-
-def _nproc(job: Job) -> int:
-    """Return the job's number of ranks per node, or 0 if each agent decides."""
-    nproc = job.spec.nproc_per_node if job.spec is not None else 0
-    return nproc if isinstance(nproc, int) else 0
-
-
-def _running_state(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
+def _running_order(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
     if node.boot != assignment.boot:
         return JobOrder(
             attempt=current.number,
@@ -229,50 +198,30 @@ def _running_state(job: Job, current: AttemptRecord, assignment: NodeAssignment,
     )
 
 
-def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignment) -> LaunchPlan:
-    """Return the launch plan of one node.
+def _idle_order(job: Job, node: Member) -> JobOrder | None:
+    """Return the order for a node without work: kill what is left of an old attempt, stand by, or do nothing."""
+    last_order = _last_order(node)
+    has_leftover_ranks = node.doing not in {Doing.IDLE, Doing.FINISHED} and node.attempt > 0
+    if has_leftover_ranks:
+        if last_order is not None and last_order.ending is not None and last_order.attempt == node.attempt:
+            return last_order  # it has been told to end them already
+        why = f"attempt {node.attempt} is over"
+        return JobOrder(ending=Ending(End.KILL, KILL_S, why), attempt=node.attempt, why=why)
 
-    Only the store's port and the lease of a single node change during an attempt.
-    """
-    spec = job.spec
-    if spec is None:
-        raise AssertionError("cannot build a launch plan without a job spec")
+    if node.name in _standby_nodes(job):
+        return JobOrder(attempt=job.attempt, spare=build_spare_plan(job, node), why="standing by as a spare")
+    # No order, an ending and a release all leave the node idle already. Any other order must be replaced.
+    if last_order is None or last_order.ending is not None or last_order.release:
+        return last_order
+    return JobOrder(attempt=job.attempt, why=job.reason)
 
-    head = current.assignments[0]
-    # The lease says whether a node that is cut off from the coordinator stops its ranks: always (STRICT), unless it
-    # finds that all its peers are cut off too (SHARED), or never (NONE).
-    # A job's only node may be STRICT until it acknowledges the attempt, so that it can be replaced if it never does.
-    if spec.restart.fence == "lease" or is_unacknowledged(job, job.nodes[assignment.node]):
-        lease = Lease.STRICT
-    elif len(current.assignments) > 1:
-        lease = Lease.SHARED
-    else:
-        lease = Lease.NONE
 
-    return LaunchPlan(
-        attempt=current.number,
-        node_rank=assignment.node_rank,
-        nnodes=len(current.assignments),
-        nproc=assignment.nproc or _nproc(job),
-        master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
-        # The first node gets 0 and chooses the store's port. The others get the port that it has reported.
-        master_port=current.master_port if assignment.node_rank else 0,
-        peers=current.index.peers,
-        cause=current.cause,
-        resume=current.resume,
-        fresh=current.fresh,
-        rollback_step=current.rollback_step,
-        committed=current.committed,
-        quarantined=[*current.quarantined, *job.skipped_batches],
-        skip_setup=assignment.node in current.setup_done,
-        devices=assignment.devices,
-        lease=lease,
-        warm=current.warm,
-        sync_steps=job.spent.sync_steps,
-        after_oom=job.spent.host_oom,
-        save_at=job.spent.save_at,
-        after_fix=current.number == job.attempt_after_fix,
-    )
+def _standby_nodes(job: Job) -> tuple[str, ...]:
+    """Return the spares that run standby workers: only after the job's first steps, and not on another job's node."""
+    if not job.spares or job.spec is None or not job.spec.wants_standbys:
+        return ()
+    has_job_started = any(attempt.started_at is not None for attempt in job.attempts)
+    return tuple(name for name in job.spares if has_job_started and not job.nodes[name].gone)
 
 
 def _ending(job: Job) -> Ending:
@@ -298,6 +247,9 @@ def _incident_to_collect(job: Job) -> int:
     """Return the number of this attempt's open incident, for which nodes collect evidence, or 0."""
     incident = job.open_incident
     return incident.number if incident is not None and incident.attempt == job.attempt else 0
+
+
+# --- comparing orders
 
 
 def _differs(old: JobOrder, new: JobOrder) -> bool:

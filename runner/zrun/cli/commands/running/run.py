@@ -21,7 +21,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from zrun.cli.commands.running import in_front, torchrun_form
+from zrun.cli.commands.running import child_command, in_front, torchrun_form
 from zrun.cli.commands.running.launch import choose_runs_folder
 from zrun.cli.launcher import descriptors
 from zrun.cli.output import console
@@ -139,7 +139,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     allowed_changes = [value for name, value in pairs if name == "allow-changed"]
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed_changes)
     if form is Form.LAUNCHER:
-        return in_front.run_launcher(spec, runs_dir)
+        return child_command.run_launcher(spec, runs_dir)
 
     # Inside a Slurm step, srun has started this command as one of its tasks.
     if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
@@ -173,7 +173,7 @@ def _run_job(form: Form, request: torchrun_form.Request, command: Command) -> in
         status = in_front.finish_host(observer.folder, job_code)
     # Die of SIGINT as the command would have, so that a shell loop around it ends too.
     if form is Form.COMMAND and job_code == status == Exit.INTERRUPTED:
-        in_front.die_of_interrupt()
+        child_command.die_of_interrupt()
     return status
 
 

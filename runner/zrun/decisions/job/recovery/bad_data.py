@@ -8,14 +8,8 @@ makes these decisions, from the past failures in `job.spent`.
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.recovery.batch_quarantine import (
-    describe_effect,
-    failed_in_step,
-    frame_of,
-    step_before_lifted,
-    step_to_pass,
-    strike_key,
-)
+from zrun.decisions.job.recovery.batch_quarantine import describe_effect, step_before_lifted, step_to_pass
+from zrun.decisions.job.recovery.batch_strikes import failed_in_step, frame_of, strike_key
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import AttemptRecord, Incident
 from zrun.decisions.policy import Policy

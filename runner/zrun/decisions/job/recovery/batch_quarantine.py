@@ -4,17 +4,6 @@ To *quarantine* a batch is to skip it in all later attempts. Each attempt that t
 and `data.quarantine_after` strikes are needed. If the next batch then fails in the same way, the cause is the code, and
 the quarantine is *lifted*. blame.py calls `decide_quarantine`, and bad_data.py applies the result.
 
-What can be skipped depends on the loop:
-
-    Loop                Name                              After the skip
-    Session             e2-s001840-7f3a9c21, a batch      the same step takes the next batch
-    Trainer, Lightning  s001840, or `any_batch_at(1840)`  the step counts, and the next one begins
-    any other           b-04d17f3a9c21, a content digest  zrun cannot skip it
-
-A GPU runs behind its host, so a device error may come from any step in `failure.step_range`, say 40 to 42. The retry
-synchronizes with the GPU in those steps. If it fails in step 41, the error is *located*, and both attempts count as
-strikes against that step's batch.
-
 `job.spent` is the record of earlier failures. Its `poison_` fields describe the latest quarantine.
 """
 
@@ -22,11 +11,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.batches.bad_samples import samples_among
-from zrun.core.batches.batch_id import any_batch_at, names_content, names_ordinal, ordinal_of
+from zrun.core.batches.batch_id import any_batch_at, names_ordinal, ordinal_of
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
-from zrun.decisions.advice.evidence import find_gpu_steps
+from zrun.decisions.job.recovery.batch_strikes import (
+    count_strikes,
+    failed_in_step,
+    frame_of,
+    is_in_framework_step,
+)
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
@@ -72,7 +65,7 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
 
-    if _is_in_framework_step(failure):
+    if is_in_framework_step(failure):
         if verdict.paths:  # the ranks have run different code, which skipping would only hide
             return None
         return _decide_for_step(job, attempt, failure, spec.data)
@@ -82,10 +75,11 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
 def _decide_for_batch(
     job: Job, attempt: AttemptRecord, failure: Failure, data: Data, *, bad_loss: bool
 ) -> QuarantineDecision | None:
-    """Decide for a failure on a Session's batch."""
+    """Decide for a failure on a Session's batch. If that is skipped, the same step takes the next batch."""
     if failure.batch in job.quarantined:
         return None
 
+    # `frame_of` gives an error's signature, such as "ValueError at data.py:10".
     has_error_of_skipped_batch = job.spent.poison_frame == frame_of(job, failure)
     if has_error_of_skipped_batch and not _passed_quarantined_step(job, failure):
         reason = (
@@ -95,7 +89,7 @@ def _decide_for_batch(
         return QuarantineDecision(reason, lift=tuple(job.quarantined))
 
     strikes_needed = data.quarantine_after
-    strikes = _count_strikes(job, attempt, failure)
+    strikes = count_strikes(job, attempt, failure)
     # A batch with a bad loss needs no repeat. Otherwise, `quarantine_after: 0` turns the quarantine off.
     if not bad_loss and (strikes_needed == 0 or strikes < strikes_needed):
         return None
@@ -106,21 +100,39 @@ def _decide_for_batch(
     return _add_within_limit(job, data, str(failure.batch), evidence)
 
 
-def _count_strikes(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
-    recorded_strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0)
-    # The 1 is this failure, which job/end.py records only after the decision.
-    return recorded_strikes + 1 + _unlocated_strike(job, attempt, failure)
+def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
+    """Return whether the quarantined batch's step has since completed with another batch.
+
+    Skipping a batch does not change the step number. A failure in a later step proves completion, as does any later
+    attempt that is known to have reached the step.
+    """
+    step = job.spent.poison_step
+    last_attempt_before_skip = job.spent.poison_attempt
+    if (failure.step or 0) > step:
+        return True
+    return any(attempt.number > last_attempt_before_skip and attempt.completed >= step for attempt in job.attempts)
 
 
-def _is_in_framework_step(failure: Failure) -> bool:
-    """Return whether Trainer or Lightning has failed in a step that zrun can skip."""
-    return failure.step_data is not None
+def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: Data) -> QuarantineDecision | None:
+    """Decide for an exception in the forward or backward pass of Trainer or Lightning.
 
+    These skip a whole step: it counts, and the next one begins. The entry for step 1840 is `any_batch_at(1840)`, which
+    is "s001840".
+    """
+    step = failure.step or 0
+    if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
+        return None
 
-def _name_cause(failure: Failure) -> str:
-    if is_out_of_memory(failure):
-        return "not just one batch needs too much memory"
-    return "the cause is a bug, not the data"
+    strikes = count_strikes(job, attempt, failure)
+    is_repeated = strikes >= data.quarantine_after
+    # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
+    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
+        cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
+        return _lift_step(job, step - 1, cause)
+    if not is_repeated:
+        return None
+    evidence = f"step {step} {describe_effect(failure)} in {strikes} attempts"
+    return _add_within_limit(job, data, any_batch_at(step), evidence)
 
 
 def _add_within_limit(job: Job, data: Data, entry: str, evidence: str) -> QuarantineDecision:
@@ -131,22 +143,10 @@ def _add_within_limit(job: Job, data: Data, entry: str, evidence: str) -> Quaran
     return QuarantineDecision(f"{evidence}: it is skipped from now on", (entry,))
 
 
-def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: Data) -> QuarantineDecision | None:
-    """Decide for an exception in the forward or backward pass of Trainer or Lightning."""
-    step = failure.step or 0
-    if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
-        return None
-
-    strikes = _count_strikes(job, attempt, failure)
-    is_repeated = strikes >= data.quarantine_after
-    # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
-    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
-        cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
-        return _lift_step(job, step - 1, cause)
-    if not is_repeated:
-        return None
-    evidence = f"step {step} {describe_effect(failure)} in {strikes} attempts"
-    return _add_within_limit(job, data, any_batch_at(step), evidence)
+def _name_cause(failure: Failure) -> str:
+    if is_out_of_memory(failure):
+        return "not just one batch needs too much memory"
+    return "the cause is a bug, not the data"
 
 
 def describe_effect(failure: Failure) -> str:
@@ -199,95 +199,6 @@ def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
     return ordinal_of(lifted[-1]) - 1
 
 
-def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
-    """Return whether an error occurred in a step before its optimizer update, not in eval, save or setup."""
-    if not failure.step or not _can_be_skipped(failure):
-        return False
-    if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
-        return False
-    node = job.nodes.get(failure.node)
-    completed_step = node.step if node is not None and node.attempt == attempt.number else attempt.completed
-    return completed_step < failure.step
-
-
-def _may_come_from_batch(job: Job, failure: Failure) -> bool:
-    """Return whether the batch's content can have caused this kind of failure."""
-    if not _is_device_failure(job, failure):
-        return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
-    if failure.code == ErrorCode.DEVICE_ERROR:
-        return failure.batch_is_suspect
-
-    # An allocation fails at once, so its batch is known. But a leak or another process may have filled the GPU.
-    figures = parse_figures(failure.message or "")
-    fillers = set() if figures is None else find_fillers(figures, find_gpu_steps(job, failure))
-    return failure.growth is None and not fillers & {Filler.GROWTH, Filler.OTHER_PROCESS}
-
-
-def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
-    """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
-
-    All device errors look alike. Say that one surfaces in step 42, and the retry locates it in step 41. Without this
-    rule, as before V8, the retry would count as the same error without progress, which fails the job.
-    """
-    if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
-        return False
-    is_located = job.policy >= Policy.V8 and failure.step_range is not None and failed_in_step(job, attempt, failure)
-    return is_located and strike_key(job, failure) not in job.spent.batch_strikes
-
-
-def _can_be_skipped(failure: Failure) -> bool:
-    if _is_in_framework_step(failure):
-        return weigh(failure) is not Weight.ECHO
-    # Only a Session's batch can be skipped, and not a plain loop's, which is named by its content.
-    return bool(failure.batch) and not names_content(failure.batch or "")
-
-
-def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
-    """Return the steps that can have caused a device error, unless the attempt already synchronized them."""
-    if failure is None or _includes(job.spent.sync_steps, failure.step):
-        return None
-    return failure.step_range
-
-
-def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
-    """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0.
-
-    Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
-    """
-    if failure.step_range is None or attempt.number - 1 <= job.launched_after:
-        return 0
-
-    previous_incident = job.attempts[-2].incident
-    # Incidents are numbered from 1.
-    verdict = job.incidents[previous_incident - 1].verdict if previous_incident is not None else None
-    previous_failure = verdict.failure if verdict is not None else None
-    # A failure that already has its own strike must not be counted twice.
-    if (
-        previous_failure is None
-        or previous_failure.rank != failure.rank
-        or strike_key(job, previous_failure) in job.spent.batch_strikes
-    ):
-        return 0
-    return int(_includes(previous_failure.step_range, failure.step))
-
-
-def _includes(steps: tuple[int, int] | None, step: int | None) -> bool:
-    return steps is not None and step is not None and steps[0] <= step <= steps[1]
-
-
-def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
-    """Return whether the quarantined batch's step has since completed with another batch.
-
-    Skipping a batch does not change the step number. A failure in a later step proves completion, as does any later
-    attempt that is known to have reached the step.
-    """
-    step = job.spent.poison_step
-    last_attempt_before_skip = job.spent.poison_attempt
-    if (failure.step or 0) > step:
-        return True
-    return any(attempt.number > last_attempt_before_skip and attempt.completed >= step for attempt in job.attempts)
-
-
 def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
     """Return the step whose completion confirms a quarantine."""
     # Single samples can be quarantined too. A loader may read those ahead, so the failure's step need not be theirs.
@@ -295,30 +206,3 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
         return job.best_step + 1
     step = failure.step or 0
     return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
-
-
-def strike_key(job: Job, failure: Failure) -> str:
-    """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`.
-
-    A repeat must have the same key. So a framework's has neither the batch's id, which a random augmentation may
-    change, nor the rank, since either of two failing ranks may raise first.
-    """
-    if _is_in_framework_step(failure):
-        error = failure.code if _is_device_failure(job, failure) else failure.exception
-        return f"{any_batch_at(failure.step or 0)}@{error}"
-    return f"{failure.batch}@{failure.rank}"
-
-
-def _is_device_failure(job: Job, failure: Failure) -> bool:
-    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
-
-    Before V8, such a failure was compared by its exception and line, like any other.
-    """
-    return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
-
-
-def frame_of(job: Job, failure: Failure) -> str:
-    """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
-    if _is_device_failure(job, failure):
-        return failure.code
-    return f"{failure.exception} at {failure.where}"

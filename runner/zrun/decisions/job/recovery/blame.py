@@ -18,12 +18,8 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.job.membership.node_faults import is_unexplained_hang
-from zrun.decisions.job.recovery.batch_quarantine import (
-    QuarantineDecision,
-    decide_quarantine,
-    is_newly_located,
-    steps_to_synchronize,
-)
+from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine
+from zrun.decisions.job.recovery.batch_strikes import is_newly_located, steps_to_synchronize
 from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
 from zrun.decisions.job.recovery.error_patterns import (
     Occurrence,

@@ -12,7 +12,7 @@ from zrun.core.states import FaultClass
 from zrun.decisions.job.membership.crash_loop import consecutive_crashes, crash_backoff_s
 from zrun.decisions.job.membership.node_faults import find_broken_nodes
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
-from zrun.decisions.job.recovery.batch_quarantine import steps_to_synchronize
+from zrun.decisions.job.recovery.batch_strikes import steps_to_synchronize
 from zrun.decisions.job.recovery.budgets import decide_by_budget
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.lasting_failures import decide_by_blame

@@ -15,7 +15,8 @@ from typing import Final
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_list
-from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision, frame_of
+from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision
+from zrun.decisions.job.recovery.batch_strikes import frame_of
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import Incident, Job
 

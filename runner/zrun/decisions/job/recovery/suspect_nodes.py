@@ -12,7 +12,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.job.membership.exclusion import can_continue_without, find_replacements
 from zrun.decisions.job.membership.rank_move import propose_move
-from zrun.decisions.job.recovery.batch_quarantine import steps_to_synchronize
+from zrun.decisions.job.recovery.batch_strikes import steps_to_synchronize
 from zrun.decisions.job.recovery.budgets import decide_by_budget
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.state import AttemptRecord, Incident, Job

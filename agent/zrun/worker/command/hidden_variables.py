@@ -1,0 +1,69 @@
+"""Hides RANK, WORLD_SIZE and the like from a command that runs once per node, such as `zrun python sweep.py`.
+
+The command runs in a rank, but must see the environment that it would have without a launcher. On several nodes, it
+gets only its node's place, which it needs in order to call a launcher itself.
+"""
+
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from zrun.core import env
+from zrun.core.hooks import patches
+from zrun.core.ipc.command_folder import Nodes
+from zrun.watch.guard import Guard
+from zrun.watch.process.import_hooks import when_imported
+from zrun.watch.rank.context import RankContext
+from zrun.worker.command.description import CommandDescription
+from zrun.worker.command.launcher_hooks import lightning
+from zrun.worker.spawned.lightning import OwnRanks
+
+
+def hide_rank_variables(
+    rank: RankContext, rank_variables: dict[str, str], user_variables: dict[str, str], nodes: Nodes | None
+) -> None:
+    """Replace the `rank_variables`, which zrun has set, by the values that the user's own environment had."""
+    for name in env.FROM_LAUNCHER:
+        env.drop(name)
+    env.change(user_variables | (_node_variables(nodes) if nodes else {}))
+    if nodes is None:
+        lightning.own_ranks.append(OwnRanks(rank))  # lets Lightning add its ranks to this job
+
+        def hook_rendezvous(module: ModuleType) -> None:
+            _unhide_at_rendezvous(rank, rank_variables, module)
+
+        when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(hook_rendezvous))
+
+
+def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
+    """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK."""
+
+    def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
+        # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
+        if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not host.child:
+            env.change(rank_variables | env.select(env.FROM_LAUNCHER))
+        return original(url, rank, *args, **kwargs)
+
+    if patches.is_on("lone-rank") and (hooks := patches.acquire("lone-rank", module)):
+        hooks.around("_rendezvous_helper", rendezvous)
+
+
+def find_nodes(command: CommandDescription) -> Nodes | None:
+    """Return this node's place and the address that the command's launchers may use, or None on a single node."""
+    if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
+        return None
+    port = int(env.get("MASTER_PORT"))
+    if not command.runs_once_per_node:
+        # The script keeps torchrun's variables, so this job's own store occupies that port.
+        port += 2  # the kernel hands out ports in steps of two
+    return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
+
+
+def _node_variables(nodes: Nodes) -> dict[str, str]:
+    """The names under which tools and shell scripts usually expect their node's place."""
+    return {
+        "NNODES": str(nodes.count),
+        "NODE_RANK": str(nodes.rank),
+        "MASTER_ADDR": nodes.address,
+        "MASTER_PORT": str(nodes.port),
+    }

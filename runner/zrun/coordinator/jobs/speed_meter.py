@@ -1,0 +1,55 @@
+"""Measures a job's recent speed, from the times at which the coordinator has seen its steps."""
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from zrun.coordinator.jobs.chart_columns import round_for_chart
+
+SPEED_WINDOW_S: Final = 1800.0
+"""The speed is averaged over this time, which is long enough to include evaluations and saves."""
+SHORTEST_WINDOW_S: Final = 2.0
+_MARK_SPACING_S: Final = 10.0
+
+
+class _SpeedMark(NamedTuple):
+    """A step, with the time at which it was first seen."""
+
+    at: float
+    step: int
+
+
+class SpeedMeter:
+    """Keeps some recent steps of one attempt. The oldest and the newest give the speed."""
+
+    def __init__(self) -> None:
+        self._marks: deque[_SpeedMark] = deque()
+
+    @property
+    def steps_per_s(self) -> float | None:
+        """The speed in wall time, with everything that the script does between its steps."""
+        if not self._marks:
+            return None
+        began, first_step = self._marks[0]
+        ended, last_step = self._marks[-1]
+        window_s = ended - began
+        return round_for_chart((last_step - first_step) / window_s) if window_s >= SHORTEST_WINDOW_S else None
+
+    def mark(self, now: float, step: int) -> None:
+        """Record when a step was seen, for `steps_per_s`. A step number that goes back starts the measurement anew."""
+        marks = self._marks
+        if marks and step < marks[-1].step:
+            marks.clear()
+        # Replace the newest mark until it is far enough from the one before, so that the window holds few marks.
+        if len(marks) > 1 and marks[-1].at - marks[-2].at < _MARK_SPACING_S:
+            marks.pop()
+        marks.append(_SpeedMark(now, step))
+        while len(marks) > 2 and now - marks[0].at > SPEED_WINDOW_S:
+            marks.popleft()
+
+    def measure_from(self, step: int) -> None:
+        """The speed has changed lastingly at `step`, so the earlier steps say nothing about those to come."""
+        while len(self._marks) > 2 and self._marks[0].step < step:
+            self._marks.popleft()
+
+    def clear(self) -> None:
+        self._marks.clear()

@@ -1,0 +1,137 @@
+"""Decides whether a failure counts against a batch, and counts such *strikes* for batch_quarantine.py.
+
+A failure counts if the batch's content can have caused it, and zrun could skip the batch. zrun can skip a Session's
+batch, and a whole step of a framework, which is Trainer or Lightning. `job.spent` is the record of earlier failures.
+"""
+
+from zrun.core.batches.batch_id import any_batch_at, names_content
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
+from zrun.decisions.advice.evidence import find_gpu_steps
+from zrun.decisions.job.state import AttemptRecord, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, weigh
+
+
+def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
+    """Return whether an error occurred in a step before its optimizer update, not in eval, save or setup."""
+    if not failure.step or not _can_be_skipped(failure):
+        return False
+    if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
+        return False
+    node = job.nodes.get(failure.node)
+    completed_step = node.step if node is not None and node.attempt == attempt.number else attempt.completed
+    return completed_step < failure.step
+
+
+def _can_be_skipped(failure: Failure) -> bool:
+    if is_in_framework_step(failure):
+        return weigh(failure) is not Weight.ECHO  # an ECHO is an error that only reports a lost peer
+    # Only a Session's batch can be skipped, and not a plain loop's, which is named by its content.
+    return bool(failure.batch) and not names_content(failure.batch or "")
+
+
+def is_in_framework_step(failure: Failure) -> bool:
+    """Return whether Trainer or Lightning has failed in a step that zrun can skip."""
+    return failure.step_data is not None
+
+
+def _may_come_from_batch(job: Job, failure: Failure) -> bool:
+    """Return whether the batch's content can have caused this kind of failure."""
+    if not _is_device_failure(job, failure):
+        return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
+    if failure.code == ErrorCode.DEVICE_ERROR:
+        return failure.batch_is_suspect
+
+    # The GPU is out of memory. An allocation fails at once, so its batch is known. But the batch is not to blame if a
+    # leak or another process has filled the GPU.
+    figures = parse_figures(failure.message or "")
+    fillers = set() if figures is None else find_fillers(figures, find_gpu_steps(job, failure))
+    return failure.growth is None and not fillers & {Filler.GROWTH, Filler.OTHER_PROCESS}
+
+
+def _is_device_failure(job: Job, failure: Failure) -> bool:
+    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
+
+    Before V8, such a failure was compared by its exception and line, like any other.
+    """
+    return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
+
+
+def count_strikes(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
+    recorded_strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0)
+    # The 1 is this failure, which job/end.py records only after the decision.
+    return recorded_strikes + 1 + _unlocated_strike(job, attempt, failure)
+
+
+def strike_key(job: Job, failure: Failure) -> str:
+    """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`.
+
+    A repeat must have the same key. So a framework's has neither the batch's id, which a random augmentation may
+    change, nor the rank, since either of two failing ranks may raise first.
+    """
+    if is_in_framework_step(failure):
+        error = failure.code if _is_device_failure(job, failure) else failure.exception
+        return f"{any_batch_at(failure.step or 0)}@{error}"
+    return f"{failure.batch}@{failure.rank}"
+
+
+def frame_of(job: Job, failure: Failure) -> str:
+    """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
+    if _is_device_failure(job, failure):
+        return failure.code
+    return f"{failure.exception} at {failure.where}"
+
+
+# --- locating a device error
+
+
+def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
+    """Return the steps that can have caused a device error, unless the attempt already synchronized them.
+
+    A GPU runs behind its host, so a device error may come from any step in `failure.step_range`, say 40 to 42. The
+    retry synchronizes with the GPU in those steps. If it fails in step 41, the error is *located*, and both attempts
+    count as strikes against that step's batch.
+    """
+    if failure is None or _includes(job.spent.sync_steps, failure.step):
+        return None
+    return failure.step_range
+
+
+def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
+    """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
+
+    All device errors look alike. Say that one surfaces in step 42, and the retry locates it in step 41. Without this
+    rule, as before V8, the retry would count as the same error without progress, which fails the job.
+    """
+    if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
+        return False
+    is_located = job.policy >= Policy.V8 and failure.step_range is not None and failed_in_step(job, attempt, failure)
+    return is_located and strike_key(job, failure) not in job.spent.batch_strikes
+
+
+def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
+    """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0.
+
+    Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
+    """
+    if failure.step_range is None or attempt.number - 1 <= job.launched_after:
+        return 0
+
+    previous_incident = job.attempts[-2].incident
+    # Incidents are numbered from 1.
+    verdict = job.incidents[previous_incident - 1].verdict if previous_incident is not None else None
+    previous_failure = verdict.failure if verdict is not None else None
+    # A failure that already has its own strike must not be counted twice.
+    if (
+        previous_failure is None
+        or previous_failure.rank != failure.rank
+        or strike_key(job, previous_failure) in job.spent.batch_strikes
+    ):
+        return 0
+    return int(_includes(previous_failure.step_range, failure.step))
+
+
+def _includes(steps: tuple[int, int] | None, step: int | None) -> bool:
+    return steps is not None and step is not None and steps[0] <= step <= steps[1]
