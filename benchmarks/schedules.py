@@ -11,7 +11,8 @@ from typing import Final
 
 from zrun.agent.decisions.mirror_pace import MirrorPace
 from zrun.restart.saves.save_interval import OtherSave, SaveClock
-from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion, SlotState, time_to_pin
+from zrun.state.memory.cadence import MemoryCadence, Occasion, time_to_pin
+from zrun.state.memory.measurements import Measurements, SlotState
 
 RANKS_PER_NODE: Final = 8
 MIRROR_BYTES_PER_S: Final = 1e9

@@ -24,7 +24,7 @@ from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.state.memory.cadence import SlotState
+from zrun.state.memory.measurements import SlotState
 from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin

@@ -6,7 +6,8 @@ from itertools import pairwise
 import pytest
 
 from zrun.agent.decisions.mirror_pace import MirrorPace, judge_rate
-from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion
+from zrun.state.memory.cadence import MemoryCadence, Occasion
+from zrun.state.memory.measurements import Measurements
 
 NODE_BYTES = 54 * 10**9
 SECONDS = 20_000

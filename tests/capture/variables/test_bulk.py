@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from zrun.capture.variables import bulk
-from zrun.state.memory.cadence import time_to_earn
+from zrun.state.memory.account import time_to_earn
 
 
 class Row:

@@ -4,7 +4,9 @@ import pytest
 from tests.support.decisions.hangs import inside, row
 
 from zrun.core.ipc.group_position import GroupPosition
-from zrun.decisions.hang.roll_call import ObservedRank, diagnose_stall, summarize_stall
+from zrun.decisions.hang.culprits import diagnose_stall
+from zrun.decisions.hang.diagnosis import ObservedRank
+from zrun.decisions.hang.roll_call import summarize_stall
 from zrun.decisions.hang.timeouts import Limit
 
 

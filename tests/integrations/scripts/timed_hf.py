@@ -17,7 +17,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from zrun.restart.resume import framework_saves
 from zrun.state.disk import commit
 from zrun.state.resume.state_sequence import StateSequence
-from zrun.state.saves import saving
+from zrun.state.saves import saving, schedule
 from zrun.watch.rank.context import current_rank
 
 parser = argparse.ArgumentParser()
@@ -28,7 +28,7 @@ options = parser.parse_args()
 clock = SimpleNamespace(now=0, monotonic=lambda: clock.now, time=lambda: clock.now)
 framework_saves.time = clock
 saving.SaveClock = partial(saving.SaveClock, clock=clock.monotonic)
-saving.Countdown = partial(saving.Countdown, clock=clock.monotonic)
+schedule.Countdown = partial(schedule.Countdown, clock=clock.monotonic)
 
 
 def record_begin(begin, directory, step, *arguments):

@@ -18,7 +18,8 @@ from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core.ipc.events import RankEventKind
-from zrun.restart.script_saves import announcements, hooks, restart_args
+from zrun.restart.script_saves import hooks, restart_args
+from zrun.restart.script_saves.announcements import announcer
 from zrun.restart.script_saves.options import resume_names
 from zrun.watch.rank import sigterm
 from zrun.watch.script_hooks import script_hooks_of
@@ -40,9 +41,9 @@ def test_a_plain_loops_save_is_reported_once_training_has_continued(start, monke
 @pytest.mark.parametrize("whole", [True, False])
 def test_a_last_save_is_reported_at_the_exit_if_it_is_whole(start, monkeypatch, whole):
     at_exit = []
-    monkeypatch.setattr(announcements.atexit, "register", at_exit.append)
+    monkeypatch.setattr(announcer.atexit, "register", at_exit.append)
     attempt = start(1)
-    monkeypatch.setattr(announcements.atexit, "register", bool)
+    monkeypatch.setattr(announcer.atexit, "register", bool)
     attempt.train(3).save()
     if not whole:
         with Path("last.pt").open("r+b") as file:
@@ -85,9 +86,9 @@ def test_the_first_best_model_after_a_resume_is_not_either(start):
 
 def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypatch):
     at_exit = []
-    monkeypatch.setattr(announcements.atexit, "register", at_exit.append)
+    monkeypatch.setattr(announcer.atexit, "register", at_exit.append)
     attempt = start(1)
-    monkeypatch.setattr(announcements.atexit, "register", bool)
+    monkeypatch.setattr(announcer.atexit, "register", bool)
     attempt.train(3).save().save("state.pt").train(3).save()
     at_exit[-1]()
     assert announced(attempt) == [3, 6]

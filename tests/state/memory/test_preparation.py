@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from zrun.state.memory import preparation as slot_preparation
-from zrun.state.memory.cadence import SlotState
+from zrun.state.memory.measurements import SlotState
 from zrun.state.snapshot.slot import Slot
 
 CUDA = torch.device("cuda", 1)

@@ -4,7 +4,8 @@ from itertools import chain, repeat
 
 import pytest
 
-from zrun.state.memory.cadence import Measurements, MemoryCadence, Occasion, SlotState
+from zrun.state.memory.cadence import MemoryCadence, Occasion
+from zrun.state.memory.measurements import Measurements, SlotState
 
 
 def schedule(cadence, steps, costs, *, step_s=0.1, slot_at=lambda _: SlotState.READY, occasions=None, **measured):

@@ -17,7 +17,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.saving.marks import Mark
 from zrun.capture.script.headers import Header
 from zrun.capture.script.nest import Nest
-from zrun.capture.variables.survey import MODEL, Watched
+from zrun.capture.variables.watched import MODEL, Watched
 
 
 class HeaderChanges:

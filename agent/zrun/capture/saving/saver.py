@@ -16,7 +16,7 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify import repeated_steps
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.train_state import TrainState
-from zrun.state.memory import cadence
+from zrun.state.memory.account import time_to_earn
 from zrun.state.resume.state_sequence import StateSequence, Use
 from zrun.state.saves.state_saver import DiskPolicy
 from zrun.watch.guard import Guard
@@ -82,7 +82,7 @@ class LoopSaver(Saver, DiskPolicy):
 
         # Each snapshot digests the script's large data. Wait until the time budget covers the slowest rank's cost.
         (cost_s,) = self._ranks.largest([self._loop_state.history.large.cost_s])
-        wait_s = cadence.time_to_earn(cost_s)
+        wait_s = time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._snapshot_delay = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
 

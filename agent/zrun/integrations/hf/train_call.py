@@ -11,19 +11,18 @@ hooks.py creates a TrainCall, and calls these methods as Trainer proceeds:
 
 import functools
 import importlib
-import json
 import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_on
-from zrun.core.storage import reads
 from zrun.integrations.hf import checkpoints
+from zrun.integrations.hf.finished import is_final_checkpoint
 from zrun.integrations.hf.plan import read_plan
 from zrun.restart.resume import strict_lookups
 from zrun.restart.resume.call_description import describe
@@ -39,8 +38,6 @@ from zrun.watch.rank.context import current_rank
 
 if TYPE_CHECKING:
     from zrun.integrations.hf.driver import ManagedLoop
-
-_EARLY_STOPPING: Final = "EarlyStoppingCallback"
 
 
 class CreateLoop(Protocol):
@@ -114,37 +111,41 @@ class TrainCall:
                 raise
         self._checkpoints.finish()
 
+    # Choosing what to resume from
+
     def _choose(self, stack: ExitStack) -> Any:
-        """Return the `resume_from_checkpoint` to give to Trainer, and put the clean-ups on the `stack`.
-
-        That is the first of these that applies:
-
-        - If zrun restores its own state, a temporary folder that only tells Trainer where to continue.
-        - If the script uses ZrunCallback, the checkpoint that the callback chooses.
-        - A checkpoint of an earlier attempt, or an older one in the place of a requested one that is incomplete.
-        - The script's own argument.
-        """
-        trainer = self.trainer
-        callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
-        callback = next((callback for callback in callbacks if isinstance(callback, ResumingCallback)), None)
+        """Return the `resume_from_checkpoint` to give to Trainer, and put the clean-ups on the `stack`."""
+        callback = _find_resuming_callback(self.trainer)
         source = self._find_source(stack, has_callback=callback is not None)
+        # If zrun will restore its own state, Trainer gets a temporary folder that only tells it where to continue.
         position_folder = None if self.loop is None else self.loop.prepare_load(source.state)
-
-        resume = source.checkpoint or self._requested
-        if callback is not None:
-            earlier = self._checkpoints.paths
-            resuming = callback._resuming(trainer, resume, earlier, superseded=position_folder is not None)  # noqa: SLF001 - hidden from the user
-            resume = stack.enter_context(resuming)
-        elif source.is_of_job:  # an earlier attempt of this job has written the checkpoint
-            restore_callback_states(trainer)
+        # The next call is needed in that case too, because it prepares the callbacks.
+        checkpoint = self._choose_checkpoint(source, callback, stack, superseded=position_folder is not None)
         if position_folder is not None:
             self._restores_zrun_state = True
             return position_folder
 
-        if isinstance(resume, str):
-            self._prepare_checkpoint(resume, stack, may_be_of_job=source.is_of_job or callback is not None)
-        self._trainer_checkpoint = resume
-        return resume
+        if isinstance(checkpoint, str):
+            self._prepare_checkpoint(checkpoint, stack, may_be_of_job=source.is_of_job or callback is not None)
+        self._trainer_checkpoint = checkpoint
+        return checkpoint
+
+    def _choose_checkpoint(
+        self, source: ResumeSource, callback: ResumingCallback | None, stack: ExitStack, *, superseded: bool
+    ) -> Any:
+        """Return the checkpoint for Trainer to load, unless that is `superseded` by zrun's own state."""
+        # The ranks may have agreed on an earlier attempt's checkpoint, or on an older one in the place of a requested
+        # one that is incomplete. Otherwise the script's argument stands.
+        checkpoint = source.checkpoint or self._requested
+        if callback is not None:
+            # The script uses ZrunCallback, which has the last word.
+            earlier = self._checkpoints.paths
+            resuming = callback._resuming(self.trainer, checkpoint, earlier, superseded=superseded)  # noqa: SLF001 - hidden from the user
+            return stack.enter_context(resuming)
+
+        if source.is_of_job:  # an earlier attempt of this job has written the checkpoint
+            restore_callback_states(self.trainer)
+        return checkpoint
 
     def _find_source(self, stack: ExitStack, *, has_callback: bool) -> ResumeSource:
         """Create the `loop`, and have the ranks agree on zrun's `state`, a `checkpoint` of Trainer's, or neither."""
@@ -187,24 +188,7 @@ class TrainCall:
             # Failing storage can make a file seem absent, and Trainer would then resume without it. Raise instead.
             stack.enter_context(strict_lookups.until_first_step(current_rank(), path))
 
-    def adapter_checkpoint(self) -> Path | None:
-        """Return the checkpoint if zrun must load it with `load_adapter`, and otherwise None.
-
-        After `model.add_adapter(...)`, Trainer saves only that PEFT adapter, and cannot load such a checkpoint.
-        """
-        trainer = self.trainer
-        has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
-        if not isinstance(self._trainer_checkpoint, str) or not has_injected_adapter or current_rank().attempt < 2:
-            return None
-        folder = Path(self._trainer_checkpoint)
-        return folder if checkpoints.has_only_adapter(folder) else None
-
-    def load_adapter(self, folder: Path) -> Any:
-        """Load the adapter in `folder` into the model's active one."""
-        model = self.trainer.model
-        weights = importlib.import_module("safetensors.torch").load_file(folder / checkpoints.ADAPTER)
-        weights = {name.removeprefix("base_model.model."): tensor for name, tensor in weights.items()}
-        return importlib.import_module("peft").set_peft_model_state_dict(model, weights, model.active_adapters()[0])
+    # As Trainer proceeds
 
     def plan(self, values: tuple[Any, ...], loader: Any) -> tuple[Any, ...]:
         """Return the `values` that Trainer has computed for its loop, with the number of epochs that a resume needs.
@@ -214,13 +198,13 @@ class TrainCall:
         """
         rank = current_rank()
         plan = None
-        is_finished = False
         guard = Guard("the check for a finished training", rank.warn)
         with guard:
             plan = read_plan(values, self.trainer.args)
         if plan is None:
-            return values
+            return values  # zrun does not know what the values of this version of Trainer mean
 
+        is_finished = False
         if self.loop is not None:
             # The loop tells whether zrun's state is that of the last step. If the global batch has changed, the
             # remaining steps may need another number of epochs.
@@ -228,10 +212,10 @@ class TrainCall:
             plan = self.loop.resize.adapt(plan)
         if self._trainer_checkpoint and rank.attempt > 1:
             with guard:
-                is_finished = _is_finished(self.trainer, self._trainer_checkpoint, plan.max_steps)
+                is_finished = is_final_checkpoint(self.trainer, self._trainer_checkpoint, plan.max_steps)
 
-        # Trainer's state will get the 0 below, or be loaded from zrun's temporary folder, which has little more than
-        # the step. The script must see the real number, so `model_loaded` puts it back.
+        # In two cases, `trainer.state.num_train_epochs` will be wrong: it gets the 0 below, or it is loaded from zrun's
+        # temporary folder. The script must see the real number, so `model_loaded` puts it back.
         if is_finished or self._restores_zrun_state:
             self._epochs_to_put_back = plan.epochs
         # The first of Trainer's values is the number of epochs.
@@ -259,6 +243,32 @@ class TrainCall:
         trainer = self.trainer
         return self._checkpoints.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step)))
 
+    # A checkpoint that holds only a PEFT adapter
+
+    def adapter_checkpoint(self) -> Path | None:
+        """Return the checkpoint if zrun must load it with `load_adapter`, and otherwise None.
+
+        After `model.add_adapter(...)`, Trainer saves only that PEFT adapter, and cannot load such a checkpoint.
+        """
+        trainer = self.trainer
+        has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
+        if not isinstance(self._trainer_checkpoint, str) or not has_injected_adapter or current_rank().attempt < 2:
+            return None
+        folder = Path(self._trainer_checkpoint)
+        return folder if checkpoints.has_only_adapter(folder) else None
+
+    def load_adapter(self, folder: Path) -> Any:
+        """Load the adapter in `folder` into the model's active one."""
+        model = self.trainer.model
+        weights = importlib.import_module("safetensors.torch").load_file(folder / checkpoints.ADAPTER)
+        weights = {name.removeprefix("base_model.model."): tensor for name, tensor in weights.items()}
+        return importlib.import_module("peft").set_peft_model_state_dict(model, weights, model.active_adapters()[0])
+
+
+def _find_resuming_callback(trainer: Any) -> ResumingCallback | None:
+    callbacks = trainer.callback_handler.callbacks if is_on("trainer-callback") else ()
+    return next((callback for callback in callbacks if isinstance(callback, ResumingCallback)), None)
+
 
 def _format(world_size: int) -> Format:
     """Describe Trainer's checkpoints. Trainer can still load one that lacks only the RNG states."""
@@ -280,25 +290,3 @@ def restore_callback_states(trainer: Any) -> None:
 
 def model_changes(trainer: Any) -> ModelChanges:
     return ModelChanges(trainer.model_wrapped, [trainer.optimizer], training_mode=None)
-
-
-def _is_finished(trainer: Any, resume: Any, max_steps: int) -> bool:
-    """Return whether the checkpoint is that of the last step. Trainer has not loaded its state yet."""
-    folder = checkpoints.list_checkpoints(Path(trainer.args.output_dir))[0].path if resume is True else Path(resume)
-    try:
-        state = json.loads(reads.insist(folder, (folder / checkpoints.STATE).read_bytes))
-    except reads.ABSENT:
-        return False  # only weights
-    if state["global_step"] >= max_steps:
-        return True
-
-    # The training is also finished if early stopping had used up its patience by this checkpoint.
-    stops_early = any(type(callback).__name__ == _EARLY_STOPPING for callback in trainer.callback_handler.callbacks)
-    if not (stops_early and trainer.args.restore_callback_states_from_checkpoint):
-        return False
-    saved = (state.get("stateful_callbacks") or {}).get(_EARLY_STOPPING, [])
-    stoppers = saved if isinstance(saved, list) else [saved]
-    return any(
-        stopper["attributes"]["early_stopping_patience_counter"] >= stopper["args"]["early_stopping_patience"] > 0
-        for stopper in stoppers
-    )

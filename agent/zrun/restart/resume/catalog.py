@@ -16,7 +16,7 @@ from zrun.restart.fixed_size import has_fixed_size
 from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.saves.save_interval import OtherSave
-from zrun.restart.script_saves.announcements import SaveTerms
+from zrun.restart.script_saves.announcements.message import SaveTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext

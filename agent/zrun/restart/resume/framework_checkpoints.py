@@ -27,7 +27,7 @@ from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
 from zrun.restart.resume.proposal import Proposer
 from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.announcements import FrameworkTerms
+from zrun.restart.script_saves.announcements.judge import FrameworkTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of

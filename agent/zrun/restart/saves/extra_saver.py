@@ -5,7 +5,7 @@ from collections.abc import Callable
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.restart.saves.adapter_calls import save_extra
 from zrun.restart.saves.save_adapter import SaveAdapter
-from zrun.restart.script_saves.announcements import announce
+from zrun.restart.script_saves.announcements.message import announce
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of

@@ -26,7 +26,7 @@ from zrun.restart.saves.adapter_calls import NOT_SAVED, ExtraSaveOutcome, proble
 from zrun.restart.saves.cadence import EverySeconds, EverySteps
 from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.saves.save_interval import RISK_LIMIT_S, choose_interval
-from zrun.restart.script_saves.announcements import announce
+from zrun.restart.script_saves.announcements.message import announce
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank import consensus

@@ -6,7 +6,7 @@ directory, which later attempts replay. A *save* is the files that the ranks wri
     hooks.py, native_files.py   turn file operations into the events of file_events.py
     tracker.py                  passes those to the other parts; start here
     recording/                  records the saves, and preserves those that a restart would destroy
-    announcements.py            tells the agent when a save is complete
+    announcements/              tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts
     handover.py                 passes that to the script, through restart_args.py or resume_option.py
     resumption/                 decides whether the script has then resumed

@@ -21,7 +21,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files, own_errors
-from zrun.restart.script_saves.announcements import Announcer
+from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
 from zrun.restart.script_saves.tracker import Tracker

@@ -1,17 +1,11 @@
 """Returns a framework's data loader to a batch inside an epoch, without ever seeding it.
 
-The order of an epoch follows from the generators at its start, and a batch from those at the moment it was loaded,
-which is one read earlier if the loader prefetches. So the generators are recorded at the start of the epoch and before
-the last two reads. A resume starts the epoch from the first record, skips, and repeats the last reads from theirs. The
-last batch must then be the one that was trained on; if it is not, the data depends on something else, and that is
-reported.
+The order of an epoch follows from the random generators at its start. A batch's content follows from those at the
+moment it was loaded, which is one read earlier if the loader prefetches. So the generators are recorded at the start
+of the epoch, and before the last two reads.
 
-Loader workers have generators of their own, which loader_workers.py saves and restores. epoch_order.py does so for
-the other attributes of the samplers. A map-style loader skips by index. In a stream, the data cursor seeks if it can.
-Otherwise the stream is read again, unless its first batches show that it has another order now.
-
-For example, after a save at batch 100, a resume skips 97 batches and reads the 98th. It reads the 99th and the 100th
-with their recorded generators, and compares the digest of the 100th.
+After a save at batch 100, a resume starts the epoch from the first record, skips 97 batches and reads the 98th. It
+reads the 99th and the 100th with their recorded generators, and checks that the 100th is the one that was trained on.
 
 The *global* generators are those of Python, torch and NumPy. A loader's *own* ones are attributes of the loader, or of
 its samplers, dataset or collate_fn.
@@ -25,6 +19,7 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 
 from zrun.restart.verify.results import Agreed
+from zrun.state.loaders import last_batch
 from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.epoch_datasets import EpochDatasets
@@ -50,30 +45,23 @@ from zrun.watch.steps.training import training_of
 _RECORDED_READS: Final = 2
 _REREAD_WITH_WORKERS: Final = 256
 """If the workers' states are unknown, as in a save of an earlier release, up to this many batches are loaded again."""
-_LEAVES: Final = 16
-"""How many of a batch's tensors and other values go into its digest."""
 
 
 class EpochReader:
     """Follows one training's reads from `loader`. Its state is saved with the model's.
 
     In an epoch, the framework's adapter calls `begin_epoch`, `read` for each batch, and `end_epoch`.
-    To resume from a save at batch 100, it calls:
+    To resume, it calls `load_state_dict`, `prepare`, `begin_epoch`, `seek` and `replay`, in that order.
 
-    1. `load_state_dict`, which only keeps the state, in `_restored`.
-    2. `prepare`, which starts persistent workers as they were before the epoch.
-    3. `begin_epoch`, which returns generators, samplers and datasets to the epoch's start, so that it shuffles as
-       before. If the workers' states after 97 batches were saved, the workers will get them when the pass skips there.
-    4. `seek`, which moves a stream past 97 batches if it can.
-    5. `replay`, which skips or reads up to batch 100, and then gives the loader's own generators, samplers and
-       datasets their state at the save.
+    Samplers and datasets are saved for two moments: "start" is the start of the epoch, and "now" is the save.
 
-    Samplers and datasets are thus saved for two moments: "start" is the start of the epoch, and "now" is the save.
+    Args:
+        guard: Turns an error in the bookkeeping into a warning.
+        loader: The training's loader. Several that are read together are given as an object with the list `loaders`.
+        others: Further loaders, as for validation. Only their generators and persistent workers are saved.
+        cursor: Moves a stream forward by the stream's own state_dict(). Without one, a resume reads a stream again,
+            and the datasets are the caller's to save.
 
-    Several loaders that are read together are given as an object with the list `loaders`. `others` are the training's
-    other loaders, of which only the generators and persistent workers are saved. The `cursor` moves a stream forward by
-    the stream's own state_dict(). Without one, the datasets are the caller's to save, and a stream is read again.
-    `guard` turns an error in the bookkeeping into a warning.
     """
 
     _order_class = EpochOrder
@@ -89,30 +77,34 @@ class EpochReader:
 
         loaders = _base_loaders(loader)
         self._workers = [TrainingWorkers(base) for base in loaders]
+        """Saves the generators in each DataLoader's worker processes."""
         self._order = self._order_class(loaders)
         self.cursor = cursor or Cursor([])
         self.datasets = EpochDatasets(loaders if cursor else [], _RECORDED_READS)
+        """Saves the attributes that the datasets change while they are read."""
         self._first_batches = FirstBatches(_members(loader))
+        """The digests of a stream's first batches, by which a resume notices that it has another order now."""
 
         direct_places = find_places(loader)
         self._places = direct_places | find_nested_places(loaders, direct_places)
         """The object and the attribute that hold each of the loader's own generators."""
         self._places_of_read = direct_places if self._has_workers else self._places
         """The generators that a read can change. Workers use their own copies of the nested ones."""
-        self.knows_workers = False
-        """The workers' generators were saved for the batch to which `replay` skips, so skipping changes no draw."""
         self._start: GeneratorRecord | None = None
         """The generators at the start of the epoch. None between two epochs."""
         self._recent: deque[GeneratorRecord] = deque(maxlen=_RECORDED_READS)
         """The generators before each of the last reads, oldest first."""
-        self._last_batch: list[tuple[Any, int]] | None = None
-        """The values in the last batch. Each tensor comes with its version counter, which shows an in-place change."""
+        self._last_batch: last_batch.BatchValues | None = None
+        self._reads = 0
+        """How many reads have been recorded, over all epochs."""
+
+        # Only a resume uses these.
         self._restored: SavedEpoch | None = None
         """The loaded state, until the resume has used or dropped it."""
         self._seeded = False
         """The caller seeds each read, so workers whose generators were not saved need no warning."""
-        self._reads = 0
-        """How many reads have been recorded, over all epochs."""
+        self.knows_workers = False
+        """The workers' generators were saved for the batch to which `replay` skips, so skipping changes no draw."""
 
     @property
     def _has_workers(self) -> bool:
@@ -161,7 +153,8 @@ class EpochReader:
                     self._report_missing()
                 if self.cursor.is_used:
                     self.cursor.report_cost()
-                self._last_batch = [(leaf, digests.version_of(leaf)) for leaf in islice(digests.leaves(batch), _LEAVES)]
+                leaves = islice(digests.leaves(batch), last_batch.MAX_VALUES)
+                self._last_batch = [(leaf, digests.version_of(leaf)) for leaf in leaves]
         return batch
 
     def _report_missing(self) -> None:
@@ -193,7 +186,7 @@ class EpochReader:
             "start": self._start.saved() if self._start is not None else None,
             "order": self._order.state_dict(),
             "recent": [record.saved() for record in self._recent],
-            "digest": self._digest(),
+            "digest": last_batch.digest_of(self._last_batch),
             "first_batches": self._first_batches.state_dict(),
             "workers": [workers.state_dict(_skipped_by_resume(self.batches)) for workers in self._workers],
             "others": self._others.state_dict([workers.loader for workers in self._workers]),
@@ -202,53 +195,11 @@ class EpochReader:
             "datasets": datasets,
         }
 
-    def _digest(self) -> int | None:
-        """Return the digest of the last batch, or None if there is none or the step has changed it in place."""
-        if self._last_batch is None or any(digests.version_of(leaf) != version for leaf, version in self._last_batch):
-            return None
-
-        total = 0
-        for leaf, _ in self._last_batch:
-            sample = leaf
-            if digests.is_dense(leaf):
-                sample = digests.sample_of(leaf).cpu()
-            total = digests.sampled_digest(sample, total)
-        return total
-
     # Resuming
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Only keep the state. The methods below apply it, each at its moment."""
         self._restored = cast("SavedEpoch", state)
-
-    def move_to(self, batches: int) -> None:
-        """Return to another batch of the restored epoch, because the global batch has changed."""
-        if self._restored is not None:
-            self._restored.update({"batches": batches, "recent": [], "digest": None, "first_batches": None})
-
-    def share_order(self) -> None:
-        """Use the saved samplers and streams even if the world size has changed, which normally discards them.
-
-        Call this if the global order of the samples stays the same, and is only divided among other ranks.
-        """
-        saved = self._restored
-        if saved is None:
-            return
-        world_size = current_rank().world_size
-        relabel_samplers(saved, world_size)
-        if saved.get("datasets") and all(is_stream(workers.loader) for workers in self._workers):
-            relabel_streams(saved, world_size)
-
-    def forget(self) -> None:
-        """Do not return to the restored position, because the framework has chosen another."""
-        self.cursor.forget()
-        self._restored = None
-        self._end_plans()
-
-    def _end_plans(self) -> None:
-        """Cancel the hand-over of saved states to the loader's workers, which `begin_epoch` may have planned."""
-        self.knows_workers = False
-        for workers in self._workers:
-            workers.end_plan()
 
     def prepare(self, epoch: int, *, seeded: bool = False) -> None:
         """Restore the loaders' workers, datasets and own generators for a resume in `epoch`.
@@ -262,15 +213,8 @@ class EpochReader:
             return
         self._seeded = seeded
         self.cursor.load_state_dict(saved.get("streams"))
-        # A save of an earlier release describes no workers. Persistent ones were running after the first epoch.
-        states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
-        for workers, state in zip(self._workers, states, strict=False):
-            workers.restore(state, quietly=seeded, seeks=self.cursor.restores_workers())
-        if "others" in saved:
-            self._others.restore(saved["others"], quietly=seeded or "workers" not in saved)
-        other_generators = saved.get("own_of_others", {})
-        for name, loader in self._others.find(list(other_generators)).items():
-            set_own_states(find_places(loader), other_generators.get(name, {}))
+        self._restore_workers(saved, epoch)
+        self._restore_other_loaders(saved)
 
         if saved["start"] is None:  # between two epochs
             self.datasets.restore(saved.get("datasets"), "now")
@@ -279,7 +223,22 @@ class EpochReader:
             self.datasets.restore(saved.get("datasets"), "start")
         set_own_states(self._places, saved["own"])
 
+    def _restore_workers(self, saved: SavedEpoch, epoch: int) -> None:
+        """Start persistent workers as they were before the epoch."""
+        # A save of an earlier release describes no workers. Persistent ones were running after the first epoch.
+        states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
+        for workers, state in zip(self._workers, states, strict=False):
+            workers.restore(state, quietly=self._seeded, seeks=self.cursor.restores_workers())
+
+    def _restore_other_loaders(self, saved: SavedEpoch) -> None:
+        if "others" in saved:
+            self._others.restore(saved["others"], quietly=self._seeded or "workers" not in saved)
+        other_generators = saved.get("own_of_others", {})
+        for name, loader in self._others.find(list(other_generators)).items():
+            set_own_states(find_places(loader), other_generators.get(name, {}))
+
     def _begin_restored_epoch(self, saved: SavedEpoch) -> None:
+        """Make the epoch shuffle as before, and plan to give the workers their states at the end of the skipping."""
         self._start = GeneratorRecord(self._places, saved["start"])
         self._return_to_start(saved)
         position = _skipped_by_resume(saved["batches"])
@@ -295,7 +254,7 @@ class EpochReader:
     def seek(self) -> None:
         """Pass over most of the trained batches of a stream. Call before the first read, then `replay`. Collective."""
         if (saved := self._restored) is not None:
-            # Leave the recorded reads, and one before them, to `replay`. After `move_to`, no read is recorded.
+            # Leave the recorded reads, and one before them, to `replay`. A new global batch discards the records.
             unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):
                 self.batches = unread
@@ -320,27 +279,26 @@ class EpochReader:
         self._restored = None
         if saved is None:
             return
-        target = saved["batches"]
-        # Skipping would not advance the workers' generators. If their states are unknown, a short way is read again.
-        rereads = self._has_workers and not self.knows_workers and target <= _REREAD_WITH_WORKERS
         self._first_batches.load_state_dict(saved.get("first_batches"))
-        skips = by_index and not (rereads or self.cursor.is_used)
+        skips = by_index and self._may_skip_to(saved["batches"])
         has_given_up = self._read_up_to(iterator, saved, by_index=skips, may_give_up=may_give_up)
 
+        # The loader is at the saved batch, so its parts get the state that they had at the save.
         self._end_plans()
         set_own_states(self._places, saved["own"])
         self._order.restore(saved.get("order"), "now")
         self.datasets.catch_up(saved.get("datasets"), reads_left=0)
-        if target:
+        if saved["batches"]:
             for workers in self._workers:
                 workers.check_order()
 
         self._check_replay(saved, has_given_up=has_given_up)
 
-    def drop(self, iterator: Iterator[Any], batches: int) -> None:
-        """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
-        self.batches = 0
-        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False, may_give_up=False)
+    def _may_skip_to(self, target: int) -> bool:
+        """Whether the batches before `target` may be left unread."""
+        # Skipping would not advance the workers' generators. If their states are unknown, a short way is read again.
+        rereads = self._has_workers and not self.knows_workers and target <= _REREAD_WITH_WORKERS
+        return not (rereads or self.cursor.is_used)
 
     def _read_up_to(
         self, iterator: Iterator[Any], saved: Mapping[str, Any], *, by_index: bool, may_give_up: bool
@@ -389,13 +347,21 @@ class EpochReader:
         if seeder.skips > earlier_skips:  # otherwise it is a stream, or was created earlier
             self.batches += unread
 
+    def _end_plans(self) -> None:
+        """Cancel the hand-over of saved states to the loader's workers, which `begin_epoch` may have planned."""
+        self.knows_workers = False
+        for workers in self._workers:
+            workers.end_plan()
+
+    # Checking the resume. A subclass may override the two reports.
+
     def _check_replay(self, saved: SavedEpoch, *, has_given_up: bool) -> None:
         """Report whether the replay has arrived at the batch that was last trained on."""
         # After an error, such as a peer's death in the seek, the reads have left no record to compare.
         if self._guard.disabled:
             return
 
-        differs = self.batches != saved["batches"] or saved["digest"] not in {None, self._digest()}
+        differs = self.batches != saved["batches"] or last_batch.differs(self._last_batch, saved["digest"])
         if has_given_up:
             self._report_other_order()
         elif differs and not self.cursor.has_reported_risk:
@@ -408,17 +374,38 @@ class EpochReader:
         OTHER_ORDER.report(current_rank())
 
     def _report_difference(self) -> None:
-        hint = "Make the order of the samples depend only on a seed and on the epoch."
-        if self._has_workers:
-            hint = (
-                "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
-                "depends on something else in them, such as a counter, no sample is repeated or lost."
-            )
-        current_rank().report_risk(
-            "batch-differs",
-            "after the resume, the training data differs from what an uninterrupted run would read",
-            hint,
-        )
+        last_batch.report_difference(has_workers=self._has_workers)
+
+    # Resuming at another position, or on other ranks
+
+    def move_to(self, batches: int) -> None:
+        """Return to another batch of the restored epoch, because the global batch has changed."""
+        if self._restored is not None:
+            self._restored.update({"batches": batches, "recent": [], "digest": None, "first_batches": None})
+
+    def share_order(self) -> None:
+        """Use the saved samplers and streams even if the world size has changed, which normally discards them.
+
+        Call this if the global order of the samples stays the same, and is only divided among other ranks.
+        """
+        saved = self._restored
+        if saved is None:
+            return
+        world_size = current_rank().world_size
+        relabel_samplers(saved, world_size)
+        if saved.get("datasets") and all(is_stream(workers.loader) for workers in self._workers):
+            relabel_streams(saved, world_size)
+
+    def forget(self) -> None:
+        """Do not return to the restored position, because the framework has chosen another."""
+        self.cursor.forget()
+        self._restored = None
+        self._end_plans()
+
+    def drop(self, iterator: Iterator[Any], batches: int) -> None:
+        """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
+        self.batches = 0
+        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False, may_give_up=False)
 
 
 def _members(loader: Any) -> list[Any]:

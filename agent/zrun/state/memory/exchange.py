@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import torch
 
-from zrun.state.memory.cadence import Measurements, SlotState
+from zrun.state.memory.measurements import Measurements, SlotState
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.sealing import Snapshot
 from zrun.watch.objects.devices import synchronize

@@ -43,9 +43,11 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
-from zrun.state.memory.cadence import FIRST_DELAY_S, Measurements, MemoryCadence, Occasion, SlotState
+from zrun.state.memory.account import FIRST_DELAY_S
+from zrun.state.memory.cadence import MemoryCadence, Occasion
 from zrun.state.memory.exchange import Readiness, SnapshotExchange, Spending
 from zrun.state.memory.fault_hold import FaultHold
+from zrun.state.memory.measurements import Measurements, SlotState
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node

@@ -12,7 +12,8 @@ from typing import Final
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.state.memory.cadence import SlotState, time_to_pin
+from zrun.state.memory.cadence import time_to_pin
+from zrun.state.memory.measurements import SlotState
 from zrun.state.snapshot.slot import Slot
 from zrun.watch.device.threads import start_thread
 from zrun.watch.guard import Guard

@@ -15,8 +15,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
-from zrun.restart.saves.cadence import Countdown, EverySteps
-from zrun.restart.saves.save_interval import OtherSave, SaveClock
+from zrun.restart.saves.save_interval import SaveClock
 from zrun.state import first_node
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.export_info import describe_models
@@ -29,6 +28,7 @@ from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier, open_memory_
 from zrun.state.saves import stages
 from zrun.state.saves.frozen_saves import FrozenSaves
 from zrun.state.saves.save_reports import SaveReports
+from zrun.state.saves.schedule import CheckpointSchedule
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors import allowance
 from zrun.watch.errors.phases import in_phase
@@ -102,8 +102,6 @@ class CheckpointManager:
         self._requested_at = time.monotonic()
 
         self._job = env.get(env.JOB) or "local"
-        self._memory_only = False
-        """The state is sharded over nodes that share no directory, so there are only snapshots."""
         self._directory = parse_location(directory)
         self._reports = SaveReports(context, self._directory, rank)
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
@@ -146,10 +144,17 @@ class CheckpointManager:
         allowance.connect(context.heartbeat)
         context.pollers.append(self._watch_budget)
 
-        self._cadence: EverySteps | Countdown = EverySteps(settings.save_every_steps)
-        # Clocks differ between ranks, so rank 0's decides at which step the time is up.
-        if settings.save_every_auto or settings.save_every_s:
-            self._cadence = Countdown(self._clock.left_s, self._consensus.broadcast_from_rank_zero)
+        self._schedule = CheckpointSchedule(
+            context,
+            settings,
+            rank,
+            clock=self._clock,
+            checkpointer=self._checkpointer,
+            frozen=self.frozen,
+            reports=self._reports,
+        )
+        self.due = self._schedule.due
+        """Returns whether a periodic save is due. It runs in every step, so no method wraps it."""
 
     def take_over(self, previous: "CheckpointManager") -> None:
         """Continue in the place of an earlier manager of this process, whose connections to the ranks are closed."""
@@ -161,6 +166,8 @@ class CheckpointManager:
         """A poller that frees the staging buffers between steps, if the node's memory budget wants them back."""
         if allowance.is_wanted_back(RankMemory.STAGING) and threading.get_ident() == self._training_thread:
             self._checkpointer.release_buffers()
+
+    # Before the first step
 
     def preview(self) -> Progress | None:
         """What `restore` is expected to return, without loading anything. Collective."""
@@ -181,8 +188,24 @@ class CheckpointManager:
         `total` is the planned number of steps. Raises CheckpointError on rank 0 if the disk has no space for one
         checkpoint.
         """
-        context = self._context
-        settings = self._settings
+        self._refuse_if_in_use()
+        self._training.has_restored = True
+        self._fingerprint = fingerprint
+        self._schedule.total_steps = fingerprint.get("total_steps")
+
+        self.frozen.set_up(self._train_state)
+        restored = self._load()
+        if (progress := restored.progress) is not None:
+            self._note_source(restored, progress.step)
+        if self._rank == 0:
+            self._check_space(total, resumed=progress is not None)
+
+        self.claim(progress.step if progress else 0)
+        self.frozen.begin(restored=progress is not None, from_scratch=True)
+        return restored
+
+    def _refuse_if_in_use(self) -> None:
+        """Raise UsageError if another training of this script already uses the job's checkpoints."""
         # A framework saves here, but not through this manager. So this one belongs to a Session that has come too late.
         if self._training.saves_for_framework and not self._claimed:
             raise UsageError(
@@ -194,32 +217,6 @@ class CheckpointManager:
                 "another Session of this script has already trained, and a job can checkpoint only one Session",
                 "run each training as a separate job, or combine them in one loop",
             )
-
-        self._training.has_restored = True
-        self._fingerprint = fingerprint
-        self.frozen.set_up(self._train_state)
-        restored = self._load()
-        if (progress := restored.progress) is not None:
-            # `own` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
-            self._lacks_own_checkpoint = not restored.own
-            self._from_local_snapshot = restored.tier == "memory"
-            self._from_other_run = restored.tier == "disk" and not restored.own
-            self._saved_step = progress.step if restored.tier == "disk" and restored.own else None
-            # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
-            # checkpoint, whose step the coordinator passes as `committed`.
-            disk_step = progress.step if restored.tier == "disk" else (context.settings.committed or 0)
-            self._clock.resumed(progress.step, disk_step)
-
-        if self._rank == 0:
-            keep = Retention(settings.keep_last, settings.keep_every_steps, total)
-            resumed = progress is not None
-            fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=context.warn)
-            # If the checkpoints seem to fit, a Session checks that again with the real size of each save.
-            self._reports.retention_to_check = keep if fits and self._training.uses_session else None
-
-        self.claim(progress.step if progress else 0)
-        self.frozen.begin(restored=progress is not None, from_scratch=True)
-        return restored
 
     def _load(self) -> RestoreResult:
         """Restore the state. In a pipeline, each tensor's saved name includes its stage.
@@ -238,6 +235,26 @@ class CheckpointManager:
             stages.isolate_shape_inference()
         return restored
 
+    def _note_source(self, restored: RestoreResult, step: int) -> None:
+        """Note where the state of `step` has come from, which decides how soon it must be saved."""
+        # `own` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
+        self._lacks_own_checkpoint = not restored.own
+        self._from_local_snapshot = restored.tier == "memory"
+        self._from_other_run = restored.tier == "disk" and not restored.own
+        self._saved_step = step if restored.tier == "disk" and restored.own else None
+
+        # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
+        # checkpoint, whose step the coordinator passes as `committed`.
+        disk_step = step if restored.tier == "disk" else (self._context.settings.committed or 0)
+        self._clock.resumed(step, disk_step)
+
+    def _check_space(self, total_steps: int | None, *, resumed: bool) -> None:
+        """Check that the disk has space for the checkpoints that the job will keep."""
+        keep = Retention(self._settings.keep_last, self._settings.keep_every_steps, total_steps)
+        fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=self._context.warn)
+        # If the checkpoints seem to fit, a Session checks that again with the real size of each save.
+        self._reports.retention_to_check = keep if fits and self._training.uses_session else None
+
     def attach(self, train_state: TrainState) -> None:
         """Save and restore `train_state` from now on. No save may be in flight."""
         self.frozen.end()
@@ -250,6 +267,7 @@ class CheckpointManager:
         Without `claims`, the saves of earlier attempts stay valid until the caller calls `claim`.
         """
         self._fingerprint = fingerprint
+        self._schedule.total_steps = fingerprint.get("total_steps")
         self._from_local_snapshot = False
         if self._stage is not None:
             self._train_state.set_stage(*self._stage)
@@ -280,6 +298,7 @@ class CheckpointManager:
             finite_loss=recorder_of(context).finite_loss,
             frozen=self.frozen.note,
         )
+
         frozen = self.frozen.for_snapshots
         return open_memory_tier(
             context,
@@ -294,8 +313,8 @@ class CheckpointManager:
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective. Raises CheckpointError if a Session could never save."""
         # Without a shared directory, the first node writes everything. It can do so only if the state is replicated.
-        self._memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
-        if self._memory_only:
+        self._schedule.memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
+        if self._schedule.memory_only:
             error = first_node.refusal()
             if self._training.uses_session:
                 raise error
@@ -313,40 +332,7 @@ class CheckpointManager:
             if self._from_other_run or max(self._consensus.numbers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES:
                 self._wait_and_record()
 
-    def due(self, step: int, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
-        """Return whether a periodic save is due. Call once at the end of each step, on every rank.
-
-        The arguments after `step` matter only for the automatic interval. `find_other_save` looks for a checkpoint that
-        the script or its framework has written, which postpones zrun's. A save may come `lead_s` early, so that it can
-        be written from this step's snapshot. `lead_s` must be equal on all ranks.
-        """
-        if self._memory_only:
-            return False
-        settings = self._settings
-        # Release an initial checkpoint that was held back for the first step.
-        self._checkpointer.start_writing()
-        self.frozen.step_done()
-        self._clock.step_done()
-
-        if settings.save_every_auto:
-            # A step that `checkpoint.keep.every` retains is saved even if no timed save is due.
-            is_retained_step = False
-            if not self._training.saves_for_framework:
-                is_retained_step = EverySteps(settings.keep_every_steps).due(step)
-            may_be_due = self._cadence.due(step) or lead_s > 0
-            return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_retained_step
-
-        if warning := self._clock.warning(settings.save_every_steps, self._fingerprint.get("total_steps")):
-            self._reports.warn_on_rank_zero(warning)
-        return self._cadence.due(step)
-
-    def _is_still_due(self, find_other_save: Callable[[], OtherSave | None], lead_s: float) -> bool:
-        """Return whether the time is up, counting from a checkpoint of the script if that is newer. Collective."""
-        with in_phase(self._context, Phase.SAVE):
-            # The search reads files, so it is made only if zrun would otherwise save.
-            if self._rank == 0 and self._clock.is_due(lead_s) and (other_save := find_other_save()) is not None:
-                self._clock.other_saved(other_save)
-            return bool(self._consensus.broadcast_from_rank_zero(self._clock.is_due(lead_s)))
+    # Saving
 
     def skip(self) -> None:
         """Note that the periodic save that is due will not be made."""
@@ -405,14 +391,17 @@ class CheckpointManager:
         if checkpointer.in_flight is not None and not checkpointer.wait(_ABANDONED_AFTER_S):
             self._context.warn(f"the save of step {checkpointer.in_flight} did not finish in time and was abandoned")
 
+    # The three steps of one save
+
     def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
         checkpointer = self._checkpointer
         step = progress.step
-        if self._memory_only:
+        if self._schedule.memory_only:
             self._reports.failure(step, first_node.refusal())
             return False
 
+        # Wait for an earlier step's save, since only one may be in flight.
         waited_s = 0.0
         if checkpointer.in_flight != step:
             due_at = time.monotonic()
@@ -505,4 +494,5 @@ class NoCheckpoints:
     def save(self, *_: object, **__: object) -> bool:
         return False
 
+    # These do nothing either.
     attach = adopt = claim = initial = save_now = save_again = skip = finish = abandon = save

@@ -20,9 +20,9 @@ from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.events import Suspected, Suspended
 from zrun.decisions.hang.collective_timeout import collective_limit
 from zrun.decisions.hang.device_stall import resolve_waits
+from zrun.decisions.hang.diagnosis import ObservedRank
 from zrun.decisions.hang.observer import RankObserver
 from zrun.decisions.hang.proofs import STALE_S, STOPPED_S, check_communicator, check_early_exit, check_stopped
-from zrun.decisions.hang.roll_call import ObservedRank
 from zrun.decisions.hang.stall_checks import check_stalled, check_timeout
 from zrun.decisions.hang.suspicion import CheckContext, Suspicion
 from zrun.decisions.hang.timeouts import WARM_UP, LearnedTimings, Limits

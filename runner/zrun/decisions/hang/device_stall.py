@@ -21,8 +21,8 @@ from zrun.core.ipc.heartbeat import RING_SLOTS
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.hang.collective_rate import IDLE_CPU
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.mismatches import find_mismatch
-from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank
 from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.hang.wait_graph import find_wait_cause
 

@@ -18,7 +18,7 @@ from zrun.core.ipc.heartbeat import AFTER_TRAINING, RING_SLOTS
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.rows import RowFlag
 from zrun.core.strings.formatting import format_ranks
-from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 
 _SETTLED_S: Final = 5.0
 """Nodes report at different times. Once all ranks have stood still this long, their reports show the same moment."""

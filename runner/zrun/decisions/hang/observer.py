@@ -14,7 +14,7 @@ from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.hang.collective_rate import CollectiveRate
-from zrun.decisions.hang.roll_call import ObservedRank
+from zrun.decisions.hang.diagnosis import ObservedRank
 from zrun.decisions.hang.timeouts import WARM_UP, Limits
 from zrun.spec.job import Watchdog
 

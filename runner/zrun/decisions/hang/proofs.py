@@ -11,7 +11,8 @@ from typing import Final
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.strings.formatting import format_ranks, format_ranks_with
-from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank, collective_of, format_details
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
+from zrun.decisions.hang.roll_call import collective_of, format_details
 from zrun.decisions.hang.suspicion import EXIT_WINDOW_S, MEETING, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit
 

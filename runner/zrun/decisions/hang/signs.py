@@ -10,7 +10,7 @@ from typing import Final
 from zrun.core.ipc.rows import RowFlag
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.hang.collective_rate import IDLE_CPU
-from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.timeouts import Limit
 
 PROVED: Final = "proved"

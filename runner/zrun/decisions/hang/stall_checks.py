@@ -16,16 +16,11 @@ from zrun.core.ipc.rows import RowFlag
 from zrun.core.strings.formatting import format_ranks, format_ranks_with
 from zrun.decisions.hang.collective_rate import IDLE_CPU
 from zrun.decisions.hang.collective_timeout import wait_limit
+from zrun.decisions.hang.culprits import diagnose_stall
 from zrun.decisions.hang.device_stall import diagnose_device_stall
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.meetings import consider_meetings
-from zrun.decisions.hang.roll_call import (
-    Diagnosis,
-    ObservedRank,
-    collective_of,
-    diagnose_stall,
-    format_details,
-    summarize_stall,
-)
+from zrun.decisions.hang.roll_call import collective_of, format_details, summarize_stall
 from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, narrow_suspects
 from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit, format_seconds

@@ -8,8 +8,9 @@ from msgspec import structs
 
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.decisions.events import Suspected
+from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.observer import RankHistory
-from zrun.decisions.hang.roll_call import Diagnosis, ObservedRank, collective_of
+from zrun.decisions.hang.roll_call import collective_of
 from zrun.decisions.hang.signs import PROVED, classify_hang
 from zrun.decisions.hang.timeouts import Limit, Limits
 from zrun.spec.job import Watchdog

@@ -113,7 +113,7 @@ class ResumeMachine:
         self._unconfirmed: Resume | None = None
         """A checkpoint that the script has read, but whose weights it does not have yet."""
 
-        # No rule reads these two. They tell announcements.py whether the script's own way to resume has worked.
+        # No rule reads these two. They tell announcements/ whether the script's own way to resume has worked.
         self.has_started_over = False
         self.is_restored_by_zrun = False
 

@@ -1,0 +1,157 @@
+"""Finds out when a save of the script's own is complete, so that the agent can be told of it.
+
+A script does not say when it has finished saving. So that is inferred from rank 0's entries in the *ledger*, the job's
+log of the script's saves. `replay_saves` builds a list of saves from entries such as these:
+
+    stepped     the first step is complete
+    written     the script writes a file; all files between two steps form one save
+    continued   a further step is complete, so the save is *finished*, unless a thread is still writing it
+
+An *export* is a save with weights, but without the optimizer's state.
+"""
+
+import atexit
+import os
+import time
+from contextlib import closing, suppress
+from functools import cached_property
+
+from zrun.core.host.storage_thread import StorageThread
+from zrun.formats.script_saves import saves
+from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.save_replay import replay_saves
+from zrun.formats.script_saves.separate_saves import narrow
+from zrun.restart.fixed_size import SizeTerms
+from zrun.restart.script_saves import held_files, latest
+from zrun.restart.script_saves.announcements.judge import FrameworkTerms, SaveJudge
+from zrun.restart.script_saves.origin import OriginFinder
+from zrun.restart.script_saves.recording.pending_saves import PendingSaves
+from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.script_hooks import script_hooks_of
+from zrun.watch.steps.training import training_of
+
+
+class Announcer:
+    """Follows rank 0's ledger, and announces a save once training has continued and its files are complete.
+
+    It announces what a restart would use, so it passes over a save that holds less than an earlier one, such as a copy
+    of the best model.
+
+    No further step follows the script's last save. That one is judged by its files when the script exits.
+    """
+
+    def __init__(self, rank: RankContext, tracker: Tracker) -> None:
+        self._rank = rank
+        self._tracker = tracker
+        self._pending = PendingSaves()
+        """Knows which of the saves are not complete yet."""
+        self._saved_at = time.monotonic()
+        self._newest: saves.Save | None = None
+        """The last save that was announced."""
+
+        self._origin = OriginFinder(tracker.resumption)
+        """Notices if the script has begun with a checkpoint from before this job."""
+        self._judge = SaveJudge(rank, tracker, self._origin)
+        """Tells the agent of a save, and of how a restart would use it."""
+
+        tracker.listeners.append(self._origin.on_event)
+        guard = Guard("the report of the script's saves", rank.warn)
+        tracker.ledger.listeners.append(guard.wrap(self._follow))
+        rank.pollers.append(rank.part(SizeTerms).poll)
+        rank.pollers.append(guard.wrap(self._poll))
+        script_hooks_of(rank).failed.append(guard.wrap(self._at_error))
+        atexit.register(guard.wrap(self._announce_last_save))
+
+    # During the training
+
+    def _follow(self, entry: Entry) -> None:
+        if entry["event"] == "stepped":
+            self._saved_at = time.monotonic()
+        elif entry["event"] == "written" and training_of(self._rank).in_training_thread():
+            self._judge.note_optimizers()
+        self._pending.entries.append(entry)
+        if entry["event"] == "continued":
+            self._review()
+
+    def _poll(self, at_boundary: bool) -> None:
+        """Between two steps, look again at any save whose files were still being written."""
+        if at_boundary and self._pending.awaits_files:
+            with self._tracker.paused():
+                self._review()
+
+    def _review(self) -> None:
+        """Call `_on_complete` for each save that has become complete, and drop the entries that are done with."""
+        review = self._pending.review(self._on_complete)
+        self._pending.prune(review, self._newest, training_of(self._rank).step)
+
+    def _on_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
+        # `announces_saves` is set if a save adapter reports the program's saves itself.
+        if not training_of(self._rank).announces_saves:
+            # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
+            self._announce_finished(narrow(save, recent_saves))
+
+    def _announce_finished(self, save: saves.Save) -> None:
+        """Announce a save that is complete, unless a restart would prefer an earlier one."""
+        earlier = self._newest or self._loaded_save
+        if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
+            return
+        # A background thread's save may span several steps, but a framework finds its checkpoint by the exact step.
+        if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
+            return
+
+        interval_s = time.monotonic() - self._saved_at
+        self._saved_at += interval_s
+        self._newest = save
+        self._origin.compare_with(save)
+        # Publish how many saves have finished, and at what interval.
+        count = self._tracker.finished_saves.count + 1
+        self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
+        path = os.path.commonpath(save.state_files)
+        self._judge.announce_save(save.id.step, path, interval_s, is_export=latest.is_export(save))
+
+    @cached_property
+    def _loaded_save(self) -> saves.Save | None:
+        """The save of an earlier attempt from which this one has resumed."""
+        loaded = self._tracker.resumption.loaded_save
+        if loaded is None:
+            return None
+        return next(
+            (save for save in replay_saves(self._tracker.entries) if save.id == loaded and save.state_files), None
+        )
+
+    # At the script's end
+
+    def _at_error(self, _error: BaseException) -> None:
+        """Correct the resume point before an exception is reported, since the rank may be killed before it exits."""
+        if replay_saves(tuple(self._pending.entries)):  # the script has saved something
+            # Failing or stalled storage must not hold back the report of the error.
+            with closing(StorageThread()) as storage, suppress(OSError):
+                storage.post(self._announce_replacement)
+
+    def _announce_replacement(self) -> None:
+        """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
+        with self._tracker.paused():
+            # Leave out the writes that zrun has undone by putting the earlier files back.
+            recorded = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
+            # A save is `damaged` once some of its files have been replaced or removed.
+            finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
+            if finished and finished[-1].damaged:
+                self._announce_last_save()
+
+    def _announce_last_save(self) -> None:
+        """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
+        if self._rank.child:  # a forked process has inherited the exit handler
+            return
+        may_have_saved = replay_saves(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
+        if not may_have_saved:
+            return
+
+        recorded_saves = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
+        newest = latest.newest_complete(recorded_saves)
+        if newest is not None and newest.attempt == self._rank.attempt:
+            self._judge.announce_save(newest.step, newest.path, is_export=newest.is_export)
+        elif self._newest is not None and recorded_saves:
+            # This attempt has announced a save, but has no complete one now. Its last may have overwritten that.
+            self._judge.announce_unusable(recorded_saves[-1], announced=self._newest)
