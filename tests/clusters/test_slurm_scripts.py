@@ -9,7 +9,8 @@ import pytest
 from tests.e2e.conftest import ZRUN
 from tests.support.clusters.slurm_jobs import memory_of_a_lost_node, slurm_id
 
-from zrun.render.slurm import AGENTS, render
+from zrun.render.slurm import render
+from zrun.render.slurm_agents import AGENTS
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, Resources, Slurm
 

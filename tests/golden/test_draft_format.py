@@ -14,8 +14,8 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot.contents import SnapshotKey
+from zrun.state.snapshot.gather import gather_snapshot
 from zrun.state.snapshot.index import build_index
-from zrun.state.snapshot.merge import gather_snapshot
 from zrun.state.snapshot.rank_files import RankFiles
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin

@@ -9,7 +9,8 @@ import pytest
 from tests.support.clusters.directives import directives
 
 from zrun.core.errors import UsageError
-from zrun.render.slurm import render, time_s
+from zrun.render.slurm import render
+from zrun.render.slurm_flags import time_s
 from zrun.render.target import RenderRequest, RenderResult
 from zrun.spec.job import Checkpoint, JobSpec, Placement, Preempt, Resources, Slurm
 

@@ -4,7 +4,8 @@ import pytest
 from tests.support.clusters.directives import directives
 
 from zrun.core.errors import SpecError, UsageError
-from zrun.render.slurm import render, sbatch_arguments
+from zrun.render.slurm import render
+from zrun.render.slurm_flags import sbatch_arguments
 from zrun.render.target import RenderRequest
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml

@@ -15,7 +15,8 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.snapshots import held_snapshot
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.activity import grown_files
-from zrun.agent.monitor.heartbeats import STILL_S, moved_at
+from zrun.agent.monitor.heartbeats import moved_at
+from zrun.agent.monitor.process_sample import STILL_S
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Flag, Phase

@@ -22,19 +22,17 @@ import errno
 import fnmatch
 import os
 import re
-import secrets
 import stat
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host import private_files
-from zrun.core.strings.formatting import format_size
 from zrun.drill import copies
 from zrun.drill.file_calls import Change
 from zrun.drill.journal import Journal, Was, below
+from zrun.drill.stores import OriginalStores, try_link
 
 _CACHE_NAMES: Final = (
     "__pycache__",
@@ -61,13 +59,8 @@ _Inode = tuple[int, int]
 class Originals:
     """Prepares for one run's changes, and notes them in a `journal` in the drill's `folder`. undo.py reverts them.
 
-    A file that is deleted, renamed or replaced is kept as a hard link, so that the same file returns. The link is below
-    `originals/`, or in a hidden folder on the file's own file system. Only where no link can be made is it copied.
-
-    A file that is opened for writing stays where it is, and its content is copied first. A large one that the call
-    would empty needs no copy: it is kept as a link, and the run gets a new file in its place.
-
-    A change is refused if the copies would exceed `copies.MOST_BYTES`. Paths in `exempt` folders are not followed.
+    A file that is deleted, renamed or replaced is kept as a hard link, so that the same file returns. A file that is
+    opened for writing stays where it is, and its content is copied first. Paths in `exempt` folders are not followed.
     """
 
     def __init__(self, folder: Path, exempt: Sequence[Path] = ()) -> None:
@@ -77,6 +70,7 @@ class Originals:
         """Why the first change was refused, if one was. Its `filename` is the user's file."""
         self._exempt = [self._folder, *(path.resolve() for path in exempt)]
         self._lock = threading.Lock()
+        self._stores = OriginalStores(self._folder, self.journal)
 
         self._original_paths: dict[_Inode, Path] = {}
         """The path that each of the user's files had before the run. The run may rename a file and then write it."""
@@ -84,9 +78,6 @@ class Originals:
         """The files that were kept as a copy, and that live on under other hard links which the drill does not know."""
         self._copied: set[_Inode] = set()
         """The files whose content is safe already, so that further writes need nothing."""
-        self._copied_bytes = 0
-        self._stores = {_mount_point(self._folder): self.journal.originals}
-        """For each mount point, the folder that holds its originals. A hard link cannot cross mounts."""
 
     def before(self, change: Change, path: Path) -> None:
         """Prepare for a change. Raises OSError if it could not be undone, and so must not happen.
@@ -145,12 +136,13 @@ class Originals:
             # The file keeps its name. Remember that it is the user's, for `_protect_content`.
             self._original_paths.setdefault(_inode(status), path)
         elif _loses_name(change, path, status):
-            place = below(self._store_for(path), path)
+            place = self._stores.place_for(path)
             self._keep(path, place)
             self._record(path, Was.KEPT, place=place, inode=status.st_ino)
 
     def _record(self, path: Path, was: Was, **more: Any) -> None:
-        if (folder := copies.status(path.parent)) is not None:  # otherwise the call fails
+        """Add what `path` was to the journal, with the modification time of its folder."""
+        if (folder := copies.status(path.parent)) is not None:  # without it, the run's call fails anyway
             self.journal.add(path=path, was=was, folder_time=folder.st_mtime_ns, **more)
 
     def _keep(self, path: Path, place: Path) -> None:
@@ -165,41 +157,19 @@ class Originals:
                 if child not in self.journal.was:
                     self._keep(child, place / child.name)
             copies.copy_attributes(path, place)
-        elif _link(path, place):
+        elif try_link(path, place):
             # The link shares its bytes with the file, so a later write under any name still needs a copy first.
             self._original_paths.setdefault(_inode(status), path)
         else:
-            # No hard link is possible. So the inode may be freed, and a file of the run may get its number.
-            self._copy(path, place)
-            self._original_paths.pop(_inode(status), None)
-            if status.st_nlink > 1:
-                self._linked_elsewhere.add(_inode(status))
+            self._keep_as_copy(path, place, status)
 
-    def _store_for(self, path: Path) -> Path:
-        """Return the folder for the originals on the file system of `path`, and create it at the first use.
-
-        It goes into the topmost writable folder, far from those that the script lists or deletes. If none can be made,
-        the drill's own folder is used.
-        """
-        mount = _mount_point(path.parent)
-        if mount not in self._stores:
-            writable_parents = [
-                parent
-                for parent in reversed(path.parents)
-                if parent.is_relative_to(mount) and os.access(parent, os.W_OK)
-            ]
-
-            self._stores[mount] = self.journal.originals
-            for folder in writable_parents:
-                store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
-                # Record it first, so that it is cleaned up even after a kill.
-                self.journal.add(store=store)
-                self.journal.folder_times.setdefault(folder, folder.stat().st_mtime_ns)
-                with suppress(OSError):
-                    store.mkdir(mode=0o700)
-                    self._stores[mount] = store
-                    break
-        return self._stores[mount]
+    def _keep_as_copy(self, path: Path, place: Path, status: os.stat_result) -> None:
+        """Keep a file to which no hard link can be made, as when its store is on another mount."""
+        self._stores.copy(path, place)
+        # Without a link of ours, the inode may be freed, and one of the run's own files may get its number.
+        self._original_paths.pop(_inode(status), None)
+        if status.st_nlink > 1:
+            self._linked_elsewhere.add(_inode(status))
 
     # Contents
 
@@ -219,25 +189,33 @@ class Originals:
             return
 
         if (original_path := self._original_paths.get(_inode(status))) is None:
-            # This file is in `_linked_elsewhere`: a write would also change it under a name that the drill does not
-            # know, and that undo.py could not restore. So put a copy at `path`, and let the run write to that.
-            temporary = path.with_name(copies.TEMPORARY)
-            self._record(temporary, Was.NEW)
-            self._copy(path, temporary)
-            temporary.replace(path)
+            self._detach_from_other_links(path)
             return
 
         content_copy = below(self.journal.originals / "in-place", original_path)
-        self._copy(path, content_copy)
+        self._stores.copy(path, content_copy)
         self.journal.add(path=original_path, content=content_copy, inode=status.st_ino)
         copies.sync(self.journal.path)
         self._copied.add(_inode(status))
 
+    def _detach_from_other_links(self, path: Path) -> None:
+        """Replace a file in `_linked_elsewhere` by a copy, so that the run writes to that.
+
+        A write to the file itself would also change it under a name that the drill does not know and cannot restore.
+        """
+        temporary = path.with_name(copies.TEMPORARY)
+        self._record(temporary, Was.NEW)
+        self._stores.copy(path, temporary)
+        temporary.replace(path)
+
     def _swap_for_empty(self, path: Path, status: os.stat_result) -> bool:
-        """Keep the file as a link, and give its name to an empty one. Return whether that has worked."""
+        """Avoid the copy of a large file that the run is about to overwrite, such as a checkpoint.
+
+        Keep the file as a link, and give its name to an empty one. Return whether that has worked.
+        """
         if not self.journal.covers(path):
-            place = below(self._store_for(path), path)
-            if not os.access(path.parent, os.W_OK) or not _link(path, place):
+            place = self._stores.place_for(path)
+            if not os.access(path.parent, os.W_OK) or not try_link(path, place):
                 return False
             self._record(path, Was.KEPT, place=place, inode=status.st_ino)
 
@@ -248,17 +226,6 @@ class Originals:
         except OSError:  # a sticky folder, or a file that is mounted there
             return False
         return True
-
-    def _copy(self, path: Path, place: Path) -> None:
-        size = path.lstat().st_size
-        if self._copied_bytes + size > copies.MOST_BYTES:
-            earlier = f", after {format_size(self._copied_bytes)} of other files" if size <= copies.MOST_BYTES else ""
-            limit = format_size(copies.MOST_BYTES)
-            raise OSError(errno.EFBIG, f"too large to copy: {format_size(size)}{earlier}; the limit is {limit} in all")
-
-        private_files.make_folder(place.parent)
-        copies.copy(path, place)
-        self._copied_bytes += size
 
 
 def _loses_name(change: Change, path: Path, status: os.stat_result) -> bool:
@@ -277,17 +244,3 @@ def _has_content(status: os.stat_result) -> bool:
 
 def _inode(status: os.stat_result) -> _Inode:
     return status.st_dev, status.st_ino
-
-
-def _mount_point(folder: Path) -> Path:
-    return next(ancestor for ancestor in (folder, *folder.parents) if ancestor.is_mount())
-
-
-def _link(path: Path, place: Path) -> bool:
-    private_files.make_folder(place.parent)
-    place.unlink(missing_ok=True)  # from a try that failed
-    try:
-        os.link(path, place, follow_symlinks=False)
-    except OSError:  # another mount, or no hard links
-        return False
-    return True

@@ -10,8 +10,9 @@ from pathlib import Path
 from zrun.agent import reporting
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
-from zrun.agent.monitor.heartbeats import BUSY_IO, HeartbeatMonitor
+from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
+from zrun.agent.monitor.process_sample import BUSY_IO
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.rows import RankRow, RowFlag

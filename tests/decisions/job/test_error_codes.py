@@ -7,8 +7,9 @@ from tests.support.repository import ROOT
 
 from zrun.agent.decisions import actions as machine_actions
 from zrun.agent.decisions import events
+from zrun.agent.decisions.attempt.rank_failure import failure_of
 from zrun.agent.decisions.node import MAX_SHIM_DEATHS
-from zrun.agent.decisions.rank import WorkerRecord, failure_of
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import CheckpointError, ZrunError

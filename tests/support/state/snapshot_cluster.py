@@ -14,7 +14,9 @@ from zrun.state.components.replicas import Replicas
 from zrun.state.components.verified_state import CapturedState
 from zrun.state.snapshot import merge
 from zrun.state.snapshot.contents import SnapshotKey
+from zrun.state.snapshot.gather import gather_snapshot
 from zrun.state.snapshot.index import build_index
+from zrun.state.snapshot.reader import SnapshotReader
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.watch.objects.shards import Replication, Shard
@@ -77,11 +79,11 @@ class Cluster:
         def act(consensus):
             rank = consensus.rank
             node = rank * 3 // world
-            found = merge.gather_snapshot(consensus, KEY, merge.merge_nodes(KEY, nodes, node, memories[node]))
+            found = gather_snapshot(consensus, KEY, merge.merge_nodes(KEY, nodes, node, memories[node]))
             if isinstance(found, str):
                 return found
             own = shards(rank, world)
-            with merge.SnapshotReader(found, rank, world) as source:
+            with SnapshotReader(found, rank, world) as source:
                 for shard in own:
                     shard.local.fill_(-1)
                     source.fill(shard)

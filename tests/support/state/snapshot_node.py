@@ -11,7 +11,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import capture
 from zrun.state.disk.after_load import read_progress
 from zrun.state.snapshot import index
-from zrun.state.snapshot.merge import SnapshotReader
+from zrun.state.snapshot.reader import SnapshotReader
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 

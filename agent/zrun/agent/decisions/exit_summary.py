@@ -4,7 +4,8 @@ A rank that printed its own traceback only gets a pointer to the attempt's root 
 """
 
 from zrun.agent.decisions.actions import AppendRankLog
-from zrun.agent.decisions.rank import WorkerRecord, ended_by_us, failure_of
+from zrun.agent.decisions.attempt.rank_failure import failure_of
+from zrun.agent.decisions.rank import WorkerRecord, ended_by_us
 from zrun.agent.decisions.state import NodeState
 from zrun.core.diagnosis.failure import Failure, FailureKind
 

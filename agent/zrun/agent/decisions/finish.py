@@ -19,7 +19,8 @@ import math
 from typing import Final
 
 from zrun.agent.decisions.actions import Collect
-from zrun.agent.decisions.rank import WorkerRecord, failure_of
+from zrun.agent.decisions.attempt.rank_failure import failure_of
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.spawned import SpawnedGroup
 from zrun.agent.decisions.state import NodeState
 from zrun.core.diagnosis.error_codes import LINGERING_MARKER

@@ -7,9 +7,9 @@ import math
 from typing import Final
 
 from zrun.agent.decisions.actions import KillAll, LogTransition, NodeAction
+from zrun.agent.decisions.attempt.rank_failure import failure_of
 from zrun.agent.decisions.attempt.record import AttemptRecord
 from zrun.agent.decisions.events import HostMemoryChanged, OutlookChanged
-from zrun.agent.decisions.rank import failure_of
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import Ending, JobOrder
 from zrun.wire.report import Doing, MemoryCopy, Persisted

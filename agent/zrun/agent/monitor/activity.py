@@ -1,6 +1,6 @@
 """Looks for signs of work, other than CPU time, in a rank that makes no progress.
 
-A rank that downloads a file or waits for a child process completes no step, but does not hang. So heartbeats.py has
+A rank that downloads a file or waits for a child process completes no step, but does not hang. So ProcessSample has
 this module compare the rank's files, connections and output from one sample to the next.
 
 `grown_files` serves the report instead: it tells which of the data files opened for appending were really written to.

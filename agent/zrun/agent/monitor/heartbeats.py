@@ -2,84 +2,31 @@
 
 This needs no cooperation from a rank, so it also works when the rank is stopped or native code holds the GIL.
 
-A *row* is one rank's entry in the node's report. A rank without progress may still be at work, so its row has these
-signs:
-
-    cpu         the cores that the rank and its descendants use
-    IO_MOVING   they read or write as fast as a save or a load does
-    ACTIVE      they print, move some data, or have started a process during the stall (activity.py)
-    AT_WORK     the rank's stack is in a save, a compilation or the like (stack_activity.py)
-
-The *watcher* is zrun's thread in each rank, whose regular *beat* shows that Python can still run there.
+A *row* is one rank's entry in the node's report. A process's `state` is its letter from /proc, such as R for running
+and T for stopped, or "?" if there is no process.
 """
 
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import Activity, has_new_child
+from zrun.agent.monitor.activity import Activity
 from zrun.agent.monitor.log_steps import LogSteps
+from zrun.agent.monitor.process_sample import STILL_S, WORKING_CPU, ProcessSample
+from zrun.agent.monitor.rank_rows import build_row, row_flags, row_without_heartbeat
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host import procfs
 from zrun.core.host.clock import StallTolerantClock
-from zrun.core.host.procfs import read_proc
 from zrun.core.ipc.group_position import GroupPosition, position_on_device, positions_in
-from zrun.core.ipc.heartbeat import OPS, Flag, Phase, RankMemory, heartbeat_path
+from zrun.core.ipc.heartbeat import OPS, Flag, RankMemory, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.report import Wait
-
-STOPPED_S: Final = 0.5
-"""How long a rank must be in state T to count as stopped. The agent's own stalls do not count."""
-
-BLOCKED_S: Final = 1.0
-"""The GIL counts as blocked after this long without a beat from the watcher thread, which runs every 50 ms."""
-
-STILL_S: Final = 0.75
-"""A rank is stalled after this long without progress and without entering or leaving a collective."""
-
-WINDOW_S: Final = 0.5
-"""The minimum window for CPU and I/O rates, because reports can follow each other immediately."""
-WORKING_CPU: Final = 0.1
-"""Cores; the threads of an idle rank use less."""
-BUSY_IO: Final = 256 << 10
-"""Bytes per second, by system calls or page faults, above which a rank counts as busy with I/O.
-
-A save or load exceeds this rate; logging from a hung rank's threads does not.
-"""
-
-
-@dataclass(slots=True)
-class _ProcessSample:
-    """The latest sample of one rank's process."""
-
-    state: str = "?"
-    """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
-    cpu_s: float = 0.0
-    """The CPU time of the rank and its descendants so far."""
-    io: int = 0
-    """The bytes that they have read and written so far."""
-    window_start_cpu_s: float = 0.0
-    window_start_io: int = 0
-    window_start_at: float = 0.0
-    """The start of the current window. The two fields above are the totals at that time."""
-    cpu: float = 0.0
-    """The cores used in the last window."""
-    busy_io: bool = False
-    """Whether its I/O in the last window exceeded BUSY_IO, during a stall. This gives the flag IO_MOVING."""
-    transfers: bool = False
-    """Whether it has printed or moved any notable data during a stall, even slowly (activity.py)."""
-    active: bool = False
-    """Whether it `transfers`, or has started a child during the stall. This gives the flag ACTIVE."""
-    worked_at: float = 0.0
-    """When the process last showed work after its script had ended."""
-    stopped_s: float = 0.0
 
 
 class HeartbeatMonitor:
@@ -92,7 +39,7 @@ class HeartbeatMonitor:
 
     def __init__(self, shm_dir: Path, ranks: list[int], now: float, steps: LogSteps) -> None:
         self._rank_pids: set[int] = set()
-        self._samples: dict[int, _ProcessSample] = {}
+        self._samples: dict[int, ProcessSample] = {}
         self._readers: dict[int, HeartbeatReader] = {}
         for rank in ranks:
             self.add_rank(rank, heartbeat_path(shm_dir, rank), now)
@@ -107,7 +54,7 @@ class HeartbeatMonitor:
 
     def add_rank(self, rank: int, block: Path, now: float) -> None:
         self._readers[rank] = HeartbeatReader(block)
-        self._samples[rank] = _ProcessSample(window_start_at=now)
+        self._samples[rank] = ProcessSample(window_start_at=now)
 
     def close(self) -> None:
         while self._readers:
@@ -128,7 +75,7 @@ class HeartbeatMonitor:
             return heartbeat
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
-        cpu, busy_io = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
+        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
         if cpu >= WORKING_CPU or busy_io or sample.active or sample.state in "RD":  # running, or waiting for I/O
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
@@ -229,7 +176,7 @@ class HeartbeatMonitor:
             sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in ("T", "t") else 0.0
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
-        """Build one report row per rank. `now` is monotonic; CPU and I/O cover at least WINDOW_S."""
+        """Build one report row per rank. `now` is monotonic."""
         # For each rank: is another local rank alive and not stopped?
         others_run = {
             rank: any(sample.state in "RSD" for other, sample in self._samples.items() if other != rank)
@@ -241,97 +188,18 @@ class HeartbeatMonitor:
             if rank in workers
         ]
 
-    def _row(self, worker: WorkerRecord, sample: _ProcessSample, now: float, *, others_run: bool) -> RankRow:
+    def _row(self, worker: WorkerRecord, sample: ProcessSample, now: float, *, others_run: bool) -> RankRow:
         heartbeat = worker.heartbeat
         if heartbeat is None:
-            return RankRow(
-                rank=worker.rank,
-                pid=worker.pid,
-                step=0,
-                phase=Phase.BOOT,
-                batch=None,
-                age_s=0.0,
-                phase_age_s=0.0,
-                step_s=0.0,
-                coll_seq=0,
-                coll_age_s=0.0,
-                coll_op="none",
-                cpu=0.0,
-                state=sample.state,
-                flags=RowFlag.ALIVE if worker.alive and worker.pid else RowFlag(0),
-            )
+            return row_without_heartbeat(worker, sample)
 
-        cpu, busy_io = self._measure_usage(worker, sample, now, now - moved_at(heartbeat))
-        stopped = sample.state in ("T", "t")
-        flags = _flags(worker, heartbeat, busy_io=busy_io)
-        # An UNSEEN rank has called exec, and has no watcher any more.
-        is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
-        if is_observable and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
-            flags |= RowFlag.GIL_HELD
-        if sample.active:
-            flags |= RowFlag.ACTIVE
+        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
+        flags = row_flags(worker, heartbeat, sample, now, busy_io=busy_io, others_run=others_run)
+        # The rank's stack may show that it is in a save, a compilation or the like.
         if self.stack_activity.is_busy(heartbeat, now, cpu):
             flags |= RowFlag.AT_WORK
-        # This tells a single stopped rank apart from a job that was suspended as a whole.
-        if stopped and sample.stopped_s >= STOPPED_S and others_run:
-            flags |= RowFlag.NODE_OTHERS_RUN
-
-        coll_at = heartbeat.coll_entered_at if heartbeat.in_collective else heartbeat.coll_left_at
-        coll_at = max(coll_at, heartbeat.device.moved_at if heartbeat.device else 0.0)
-        return RankRow(
-            rank=worker.rank,
-            pid=worker.pid or heartbeat.pid,
-            step=heartbeat.step,
-            phase=heartbeat.phase,
-            batch=heartbeat.batch,
-            age_s=_age(heartbeat.progress_at, now),
-            phase_age_s=_age(heartbeat.phase_at, now),
-            step_s=heartbeat.step_s,
-            coll_seq=heartbeat.coll_seq,
-            coll_age_s=_age(coll_at, now),
-            coll_op=heartbeat.coll_op,
-            cpu=cpu,
-            state="T" if stopped else sample.state,
-            flags=flags,
-            stopped_s=sample.stopped_s,
-            meeting=Flag.MEETING in heartbeat.flags,
-            wait_share=self._wait_shares.fraction(worker.rank),
-        )
-
-    def _measure_usage(
-        self, worker: WorkerRecord, sample: _ProcessSample, now: float, still_s: float
-    ) -> tuple[float, bool]:
-        """Return the cores that the rank uses, and whether it is busy with I/O.
-
-        `still_s` is the time since the rank's last progress. The `sample` is updated at most once per WINDOW_S.
-        """
-        elapsed_s = now - sample.window_start_at
-        if elapsed_s < WINDOW_S:
-            return sample.cpu, sample.busy_io and worker.alive
-
-        if worker.alive and worker.pid:
-            # Include the rank's children, which may do the training, except those that are ranks themselves.
-            descendants = procfs.descendants(worker.pid, self._rank_pids)
-            family = [worker.pid, *descendants]
-            sample.io = sum(_io_bytes(pid) for pid in family)
-            sample.cpu_s = sum(_cpu_s(pid) for pid in family)
-
-            is_stalled = still_s >= STILL_S
-            sample.transfers = is_stalled and self.activity.transfers(worker.rank, family, sample.io, still_s, now)
-            # While the rank waits for a DataLoader, a new child may just be that loader's worker, which may be hung.
-            new_child_counts = is_stalled and Flag.IN_LOADER not in worker.flags
-            sample.active = sample.transfers or (new_child_counts and has_new_child(descendants, now - still_s))
-
-        if sample.cpu_s >= sample.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
-            sample.cpu = (sample.cpu_s - sample.window_start_cpu_s) / elapsed_s
-        # I/O from before the stall, such as the last step's save, must not count.
-        is_window_in_stall = still_s >= elapsed_s
-        sample.busy_io = is_window_in_stall and (sample.io - sample.window_start_io) / elapsed_s >= BUSY_IO
-
-        sample.window_start_cpu_s = sample.cpu_s
-        sample.window_start_io = sample.io
-        sample.window_start_at = now
-        return sample.cpu, sample.busy_io and worker.alive
+        wait_share = self._wait_shares.fraction(worker.rank)
+        return build_row(worker, heartbeat, sample, now, flags=flags, wait_share=wait_share)
 
 
 def _device_positions(
@@ -353,24 +221,6 @@ def _device_positions(
     return positions
 
 
-def _flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, busy_io: bool) -> RowFlag:
-    conditions = {
-        RowFlag.ALIVE: worker.alive and bool(worker.pid),
-        RowFlag.IN_COLLECTIVE: heartbeat.in_collective,
-        RowFlag.DEVICE_STALLED: heartbeat.device_stalled,
-        RowFlag.STOPS_AT_STEP: Flag.STOPS_AT_STEP in heartbeat.flags,
-        RowFlag.RECORDER: Flag.RECORDER in heartbeat.flags,
-        RowFlag.FINISHED: worker.finished,
-        RowFlag.FAILED: not worker.alive and not worker.finished,
-        RowFlag.IO_MOVING: busy_io,
-        RowFlag.ERROR_REPORT: worker.error_report is not None,
-        RowFlag.IN_LOADER: Flag.IN_LOADER in heartbeat.flags,
-        RowFlag.STEPPING: heartbeat.completed > 0,
-        RowFlag.UNSEEN: Flag.REPLACED in heartbeat.flags,
-    }
-    return RowFlag(sum(flag.value for flag, applies in conditions.items() if applies))
-
-
 def moved_at(heartbeat: HeartbeatState) -> float:
     """Return when the rank last made progress of any kind, on the host or on its device."""
     return max(
@@ -379,20 +229,3 @@ def moved_at(heartbeat: HeartbeatState) -> float:
         heartbeat.coll_left_at,
         heartbeat.device.moved_at if heartbeat.device else 0.0,
     )
-
-
-def _age(at: float, now: float) -> float:
-    return max(0.0, now - at) if at else 0.0
-
-
-def _cpu_s(pid: int) -> float:
-    """Return CPU time including reaped children, so that a tree's total does not drop when one exits."""
-    stat = procfs.read_stat(pid)
-    return stat.cpu_s + stat.reaped_cpu_s if stat else 0.0
-
-
-def _io_bytes(pid: int) -> int:
-    """Return the bytes read and written so far, or 0 if unavailable."""
-    lines = read_proc(pid, "io").splitlines()
-    # rchar and wchar count system calls. read_bytes also sees the page faults that read a mapped file.
-    return sum(int(line.split()[1]) for line in lines if line.startswith((b"rchar", b"wchar", b"read_bytes")))

@@ -32,7 +32,7 @@ from zrun.state.components import ddp_buckets
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.state_sequence import StateSequence, Use
-from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext

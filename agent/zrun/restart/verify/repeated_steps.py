@@ -1,20 +1,16 @@
 """Compares the steps that a resume repeats with their records from an earlier attempt, and says what that means.
 
 If a job saves at step 100 and fails at step 140, the restart repeats the steps from 101 on, which should go as before.
-Two records show whether they do. A `StepRecord` has values that were measured in the first steps after the save, such
-as the loss. A `RankRecord`, the *record of batches*, has the samples of each step, and in `passes` the loader's pass
-that they came from.
+Two things show whether they do: the values that were measured in the first steps after the save, such as the loss, and
+the samples of every step (repeated_samples.py).
 """
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
-from zrun.core import env
-from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, StepComparison, StepRecord, Tolerances, compare
-from zrun.restart.verify.repeated_stream import RepeatedStream
+from zrun.restart.verify.repeated_samples import RepeatedSamples
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk
 from zrun.watch.errors import samples
 from zrun.watch.rank.context import RankContext
@@ -26,11 +22,6 @@ DEVICE_TOLERANCE: Final = 2e-2
 """More than two units in the last place of bfloat16."""
 STATE_TOLERANCE: Final = 1e-5
 """For sums of values that are restored exactly."""
-_ORDER_HINT: Final = (
-    "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
-    "resume skip the batches that it has already used."
-)
-_STREAM_HINT: Final = f"Unless just a random augmentation differs, samples may be repeated or omitted. {_ORDER_HINT}"
 _LOSS_HINT: Final = (
     "Save and load all that the loss depends on: the position in the data, the states of the random generators, "
     "buffers, and any other model."
@@ -41,8 +32,7 @@ class RepeatedSteps:
     """Follows one rank after a resume from step `resumed`, until the first difference.
 
     Before each update, the verifier asks `is_due`, and if so calls `compare_until`. `records` has the earlier
-    measurements. The earlier samples come from the first of `attempts` that has taken the step after `resumed`. Samples
-    are compared by their indices, or in a stream by digests of their content.
+    measurements by step, and `attempts` are those in which to look for the earlier samples.
 
     A subclass sets the `tolerances`, and overrides `judge`.
     """
@@ -57,19 +47,14 @@ class RepeatedSteps:
         self._compared_step = resumed
         """The last step that has been compared."""
         self._has_reported = False
-        run = RunFolder(Path(env.get(env.RUN_DIR)))
-        batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
-        self._earlier_batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
-        self._last_step_with_samples = max(self._earlier_batches.steps, default=0)
+        self._samples = RepeatedSamples(rank, resumed, attempts)
+        self._last_step_with_samples = max(self._samples.earlier_batches.steps, default=0)
         """The last step whose samples can be compared, or 0 once none can."""
-        self._stream = RepeatedStream(self._earlier_batches)
-        self._samples_before_save: set[str] = set()
-        """After a difference in the interrupted epoch: the samples that it had used before the save."""
 
     def is_due(self, step: int) -> bool:
         """Return whether it is time to compare the samples up to `step`, or the values that were measured in it."""
         if self._compared_step < min(step, self._last_step_with_samples):
-            # Reading the record of batches is slow, so the distance from the resume doubles between comparisons.
+            # Reading this attempt's samples is slow, so the distance from the resume doubles between comparisons.
             # After a resume from step 100 and a comparison at 103, the next ones are at 106, 112 and 124.
             distance = self._compared_step - self._resumed_step
             if step >= min(self._resumed_step + 2 * distance, self._last_step_with_samples):
@@ -90,44 +75,27 @@ class RepeatedSteps:
         return results
 
     def _compare_step(self, now: StepRecord, new_batches: RankRecord) -> list[Result]:
+        """Add each attempt's samples to its record of the step, and compare the two records."""
         step = now.step
         before = self.records.pop(step, StepRecord(step))
         if step <= self._last_step_with_samples:
-            old_indices = self._earlier_batches.used_in(step)
+            old_indices = self._samples.earlier_batches.used_in(step)
             if not samples.replaced.isdisjoint(old_indices):
                 # This attempt has replaced one of the step's samples, which had become unreadable. The weights
                 # rightly differ from here on, so the earlier measurements no longer apply.
                 self.records.clear()
                 return []
-            if evidence := self._old_and_new_samples(step, old_indices, new_batches):
+            if evidence := self._samples.old_and_new(step, old_indices, new_batches):
                 old_samples, new_samples = evidence
                 before.add({Part.SAMPLES: {"indices": old_samples}})
                 now.add({Part.SAMPLES: {"indices": new_samples}})
 
         comparison = self._compare(before, now)
-        if step in self._earlier_batches.steps and Part.SAMPLES not in comparison.compared:
+        if step in self._samples.earlier_batches.steps and Part.SAMPLES not in comparison.compared:
             # The step's samples were recorded, but proved nothing. The cause, such as another number of ranks or a
             # prefetcher that reads ahead of the steps, will affect the later steps too.
             self._stop_comparing_samples()
         return self._conclude(comparison)
-
-    def _old_and_new_samples(
-        self, step: int, old_indices: list[str], new_batches: RankRecord
-    ) -> tuple[list[str], list[str]] | None:
-        """Return the step's samples in both attempts, or None if they prove nothing."""
-        if not self._has_same_layout(step, new_batches):
-            return None
-        if old_indices:
-            return old_indices, new_batches.used_in(step)
-        return self._stream.evidence(step, new_batches)
-
-    def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
-        """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
-        earlier = self._earlier_batches.passes
-        if step not in earlier or step not in batches.passes:
-            return False
-        # An entry is [the number of the loader's pass, the dataset's length, the number of ranks].
-        return earlier[step][1:] == batches.passes[step][1:]
 
     def compare_values(self, now: StepRecord) -> list[Result]:
         """Compare some values of a step, as they arrive."""
@@ -162,49 +130,17 @@ class RepeatedSteps:
         if not comparison.changes:
             return Agreed.DATA if comparison.identical & {Part.SAMPLES, Part.LOSSES} else None
 
+        if comparison.causes[0] is Part.SAMPLES:
+            return self._samples.report_difference(comparison.step)
+
         subject = f"after the resume, step {comparison.step}"
         if comparison.causes[0] is Part.GENERATORS:
             return FoundRisk(Risk.GENERATORS_DIFFER, f"{subject} drew other random numbers than before")
         if comparison.causes[0] is Part.SCALER:
             hint = "Save and load the state_dict() of the scaler."
             return FoundRisk(Risk.OPTIMIZER_DIFFERS, "after the resume, the loss scaler's state is not as before", hint)
-        if comparison.causes[0] is not Part.SAMPLES:
-            return FoundRisk(Risk.LOSS_DIFFERS, f"{subject} has another loss than before", _LOSS_HINT)
-
-        # The samples differ. If the step has no recorded indices, they came from a stream.
-        if not self._earlier_batches.used_in(comparison.step):
-            return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
-
-        steps_before_save = self._steps_before_save(comparison.step)
-        self._samples_before_save = {
-            sample for step in steps_before_save for sample in self._earlier_batches.used_in(step)
-        }
-        effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
-        return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
-
-    def _steps_before_save(self, repeated_step: int) -> list[int]:
-        """Return the steps that the epoch of `repeated_step` had taken before the save."""
-        passes = self._earlier_batches.passes
-        return [step for step in passes if step <= self._resumed_step and passes[step] == passes[repeated_step]]
+        return FoundRisk(Risk.LOSS_DIFFERS, f"{subject} has another loss than before", _LOSS_HINT)
 
     def epoch_ended(self) -> list[Result]:
         """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
-        rank = self._rank
-        trained_samples = self._samples_before_save
-        self._samples_before_save = set()
-        if not trained_samples or rank.rank != 0 or rank.batch_record is None:
-            return []
-
-        batches = rank.batch_record.read()
-        first = self._resumed_step + 1
-        # The first step's record may begin with batches that the script has read only to skip them.
-        batch_size = len(self._earlier_batches.used_in(first))
-        used_samples = set(batches.used_in(first)[-batch_size:])
-        for step, loader_pass in batches.passes.items():
-            if step > first and loader_pass == batches.passes.get(first):
-                used_samples.update(batches.used_in(step))
-
-        if not (count := len(trained_samples & used_samples)):
-            return []
-        amount = f"at least {count}" if rank.world_size > 1 else count
-        return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
+        return self._samples.epoch_ended()

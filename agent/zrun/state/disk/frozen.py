@@ -1,18 +1,8 @@
 """Decides which frozen shards a checkpoint or a snapshot omits, so that under LoRA they cost only the trained state.
 
 A shard is omitted only if its checksum, or *content id*, is still the one from the start of the training, and a resume
-can get it back:
-
-    in the files    It equals a tensor in the files that `from_pretrained` has loaded. FileComparison finds that out.
-    in the store    Otherwise FrozenStorage writes it once to `.zrun/frozen`, during the first steps.
-    on its way      The job stops before the comparison or the store is complete. The small checkpoint is written
-                    first, to be safe. The exit then waits for the store, until half of the stop's time is gone.
-
-Everything else is saved as usual. The checkpoint has the content id of each omitted shard. A load keeps the value that
-the script has built if that has the same id, takes it from the store or the files if not, and otherwise is refused.
-
-Of the ranks that hold a shard, one is its *owner*. It compares and stores the shard, and tells the others if it must
-not be omitted.
+can get it back. Usually it is in the files that `from_pretrained` has loaded, which FileComparison checks in the
+background. Otherwise FrozenStorage writes it once to the *store*, `.zrun/frozen`, during the first steps.
 
 `requires_grad=False` alone does not show that a restarted script builds the same tensor: it may be unseeded, or change
 through `.data`. Always storing the base model would be simpler, but puts 14 GB for a 7B model into a home directory.
@@ -67,6 +57,8 @@ class FrozenTensors:
 
     `store` is None if nothing may be stored. `writers` are the ranks that can reach it, if not all can. Errors never
     reach the script: the shards are then saved with each checkpoint.
+
+    Of the ranks that hold a shard, one is its *owner*. Only that one compares it with the files, and stores it.
     """
 
     def __init__(
@@ -89,22 +81,37 @@ class FrozenTensors:
         self.bytes = 0
         """The size of what all ranks together expect to omit."""
         self._names: list[str] = []
+        """The names of the frozen tensors."""
         self._initial_shards: dict[str, FrozenShard] = {}
         """This rank's frozen shards at the start of the training. Here and below, a shard's key is `Shard.key`."""
         self._replicated: set[str] = set()
         """The shards that other ranks hold too."""
+        _, self._built_shards = self._identify()
+        """The frozen shards as the script has built them, before any restore."""
         self._omittable_in_memory: set[str] | None = None
         """What a snapshot may omit, of all this rank's shards. None until every rank has ended its comparison."""
+
+        # These two matter only if the job stops before the comparison or the store is complete.
         self._may_be_rebuilt: set[str] = set()
         """For a model without files: the shards that come from the script's set-up, and that it may build again."""
         self._stop_by: float | None = None
-        """Set once a checkpoint has omitted shards that are on their way: until when the exit waits for them."""
-        _, self._built_shards = self._identify()
-        """The frozen shards as the script has built them, before any restore."""
+        """The Unix time until which the exit waits for the store, if a checkpoint counts on that."""
 
     @property
     def files(self) -> ModelFiles:
         return self._comparison.files
+
+    # Before the first step
+
+    def _identify(self, known: dict[str, FrozenShard] | None = None) -> tuple[list[Shard], dict[str, FrozenShard]]:
+        """Return the frozen shards that are large enough, and their descriptions by key, unless those are `known`."""
+        try:
+            shards = [shard for shard in self._train_state.frozen_shards() if shard.bytes >= _SMALLEST_SHARD]
+            if known is None:
+                return shards, _describe(shards)
+            return [shard for shard in shards if shard.key in known], known
+        except Exception:  # a capture meets the same error, and reports it
+            return [], {}
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
         """Find the owners, and start comparing with the files. Collective.
@@ -132,16 +139,25 @@ class FrozenTensors:
             self._may_be_rebuilt = untouched_by_restore
 
         self._storage.open(self._consensus.rank)
-        # Both sizes are sums over all ranks. If the store has no room, what it lacks must go into each checkpoint.
-        owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in owned.values())))
-        unstored_bytes = sum(self._consensus.numbers(self._storage.unstored_bytes()))
-        self.bytes = owned_bytes if self._storage.check_room(unstored_bytes) else owned_bytes - unstored_bytes
+        self.bytes = self._expected_savings(owned.values())
         self._initial_shards = initial_shards
         self._names = sorted({shard.name for shard in shards})
         atexit.register(self._at_exit)
 
+    def _expected_savings(self, owned: Collection[FrozenShard]) -> int:
+        """Return how many bytes all ranks together can omit. Collective."""
+        owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in owned)))
+        unstored_bytes = sum(self._consensus.numbers(self._storage.unstored_bytes()))
+        # If the store has no room, what it lacks must go into each checkpoint.
+        return owned_bytes if self._storage.check_room(unstored_bytes) else owned_bytes - unstored_bytes
+
+    # Checkpoints
+
     def omitted(self, state: CapturedState, stop_by: float | None) -> dict[int, str]:
         """Return the content ids of the shards that this rank need not write, by index. Collective.
+
+        The checkpoint holds these ids instead of the data. A load keeps the value that the script has built if that has
+        the same id, takes it from the store or the files if not, and otherwise is refused.
 
         `stop_by` is given for a stop's save: the Unix time until which the store may be completed after it.
         """
@@ -156,10 +172,11 @@ class FrozenTensors:
         uncompared = set(self._comparison.uncompared)
         unstored = self._storage.unstored()
 
-        on_their_way = set() if stop_by is None else self._on_their_way(uncompared, unstored)
-        unrecoverable = (uncompared | unstored) - on_their_way
+        # Both kinds must normally be saved. Only a stop, which is short of time, counts on getting some of them later.
+        expected_later = set() if stop_by is None else self._expected_later(uncompared, unstored)
+        unrecoverable = (uncompared | unstored) - expected_later
         must_save = self._add_keys_of_other_owners(unrecoverable | self._storage.changed())
-        if on_their_way and writer is not None:
+        if expected_later and writer is not None:
             self._stop_by = stop_by
 
         assigned_to_rank = {index: state.shards[index] for index in state.replicas.writes}
@@ -170,19 +187,24 @@ class FrozenTensors:
         }
         return self._unchanged(omittable)
 
-    def _on_their_way(self, uncompared: set[str], unstored: set[str]) -> set[str]:
-        """Return the shards that a stop's checkpoint omits, because a resume is likely to have them in any case."""
-        probably_in_files = uncompared - unstored
-        writer = self._storage.writer
-        if writer is None or writer.failed:
-            return probably_in_files
-        # The store may still get these before the exit. If it does not, the restarted script may build the same values.
-        return probably_in_files | (unstored & self._may_be_rebuilt)
-
     def _add_keys_of_other_owners(self, must_save: set[str]) -> set[str]:
         """Pool the ranks' keys. Only its owner knows that a shard must be saved, but another holder may write it."""
         lists_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
         return must_save | {key for keys, _rank in lists_of_ranks for key in keys}
+
+    def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
+        """Return the content ids of those `chosen` shards that have not changed since the training began."""
+        try:
+            now = _describe(chosen.values())
+        except (CheckpointError, MemoryError, RuntimeError):
+            return {}
+        return {
+            index: now[shard.key].content_id
+            for index, shard in chosen.items()
+            if now[shard.key] == self._initial_shards[shard.key]
+        }
+
+    # Snapshots
 
     def is_settled(self) -> bool:
         """Work out what a snapshot may omit, and return False if a rank is still comparing. Collective until then.
@@ -211,27 +233,45 @@ class FrozenTensors:
         self._omittable_in_memory -= {shard.key for index, shard in chosen.items() if index not in omitted}
         return omitted
 
-    def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
-        """Return the content ids of those `chosen` shards that have not changed since the training began."""
-        try:
-            now = _describe(chosen.values())
-        except (CheckpointError, MemoryError, RuntimeError):
-            return {}
-        return {
-            index: now[shard.key].content_id
-            for index, shard in chosen.items()
-            if now[shard.key] == self._initial_shards[shard.key]
-        }
-
     def note(self) -> FrozenNote:
         """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it."""
         in_files = self._comparison.ids_in_files()
         return {"names": self._names, "found": in_files, "files": self._comparison.stamps}
 
+    # A stop before the comparison or the store is complete
+    #
+    # Say that a job is preempted in its first minute. Writing the base model might take longer than the grace period.
+    # So the small checkpoint is written first, then the store is completed, and the exit waits for that if it can.
+
+    def _expected_later(self, uncompared: set[str], unstored: set[str]) -> set[str]:
+        """Return the shards that a stop's checkpoint omits, because a resume is likely to have them in any case."""
+        probably_in_files = uncompared - unstored
+        writer = self._storage.writer
+        if writer is None or writer.failed:
+            return probably_in_files
+        # The store may still get these before the exit. If it does not, the restarted script may build the same values.
+        return probably_in_files | (unstored & self._may_be_rebuilt)
+
     def save_ended(self) -> None:
         """After a stop's checkpoint is committed, start storing what it has omitted."""
         if self._stop_by is not None:
             self._storage.store_rest()
+
+    def _at_exit(self) -> None:
+        """Give the store the time that the stop allows, warn if that was not enough, and close."""
+        writer = self._storage.writer
+        if self._stop_by is not None and writer is not None:
+            writer.wait(max(0.0, self._stop_by - time.time()))
+            if size := self._storage.unstored_bytes():
+                self._warn(
+                    f"{format_size(size)} of frozen weights could not be stored "
+                    f"{f'({writer.failed})' if writer.failed else 'in time'}, so the checkpoint has only their "
+                    "checksums. The resume checks that the script builds the same ones"
+                )
+        self._stop_by = None
+        self.close()
+
+    # The end of the training
 
     def wait(self) -> None:
         """Wait for the comparison with the files, and for the writes that were started."""
@@ -248,29 +288,6 @@ class FrozenTensors:
         if self._storage.writer is not None:
             self._storage.writer.cancel()
         self._comparison.thread.wait(_CLOSING_S)
-
-    def _at_exit(self) -> None:
-        writer = self._storage.writer
-        if self._stop_by is not None and writer is not None:
-            writer.wait(max(0.0, self._stop_by - time.time()))
-            if size := self._storage.unstored_bytes():
-                self._warn(
-                    f"{format_size(size)} of frozen weights could not be stored "
-                    f"{f'({writer.failed})' if writer.failed else 'in time'}, so the checkpoint has only their "
-                    "checksums. The resume checks that the script builds the same ones"
-                )
-        self._stop_by = None
-        self.close()
-
-    def _identify(self, known: dict[str, FrozenShard] | None = None) -> tuple[list[Shard], dict[str, FrozenShard]]:
-        """Return the frozen shards that are large enough, and their descriptions by key, unless those are `known`."""
-        try:
-            shards = [shard for shard in self._train_state.frozen_shards() if shard.bytes >= _SMALLEST_SHARD]
-            if known is None:
-                return shards, _describe(shards)
-            return [shard for shard in shards if shard.key in known], known
-        except Exception:  # a capture meets the same error, and reports it
-            return [], {}
 
 
 def frozen_bytes(train_state: TrainState) -> int:

@@ -6,7 +6,7 @@ Such checkpoints are only a cache. One is skipped if the framework has just save
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.saves.save_interval import OtherSave
 from zrun.state.resume.state_sequence import StateSequence
-from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.saves.disk_policy import DiskPolicy
 
 
 class CachePolicy(DiskPolicy):

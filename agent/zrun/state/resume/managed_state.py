@@ -45,7 +45,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.resume.cache_policy import CachePolicy
 from zrun.state.resume.state_offer import StateOffer
 from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states
-from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard, summarize

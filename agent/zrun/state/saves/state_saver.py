@@ -5,12 +5,6 @@ It knows nothing of Session, of data or of random numbers, so any training loop 
     open                                        once the training state exists
     restore, save_initial, start_snapshots      before the first step, and then add it to the Training's savers
     finish, or leave after an exception
-
-A save or stop that is due is pending until a step ends in which no rank is accumulating gradients, because those are
-not saved. A stop waits for such a step until half of its time is gone.
-
-The checkpoints and the memory tier live as long as the process, because the rank's pollers refer to them. They get the
-training state only as a weak proxy, so the script's objects go with this object, or at the next `attach`.
 """
 
 import time
@@ -26,13 +20,13 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.saves.cadence import EveryEpochs
-from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.accumulation import Accumulation
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier
 from zrun.state.saves import stages
+from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.saves.saving import CheckpointManager, NoCheckpoints
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import handed_over
@@ -59,22 +53,6 @@ class Position(Protocol):
         """Equal on all ranks. Called only if `checkpoint.every` is in epochs."""
 
 
-class DiskPolicy:
-    """Limits the saves that nobody has asked for. This one allows all. Ranks must give equal answers."""
-
-    def find_other_save(self) -> OtherSave | None:
-        """Return the newest save that stands in for a timed checkpoint. Only rank 0 is asked."""
-        return None
-
-    def wants_timed_save(self) -> bool:
-        """Return whether to write the periodic checkpoint that is due."""
-        return True
-
-    def has_room(self) -> bool:
-        """Return whether to write the step before a failing one to disk, and not only to memory."""
-        return True
-
-
 class StateSaver(Saver):
     """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing.
 
@@ -86,31 +64,36 @@ class StateSaver(Saver):
     saves_state = True
 
     def __init__(self, context: RankContext, position: Position) -> None:
-        self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
-        self.policy = DiskPolicy()
-        self.after_snapshot: Callable[[], object] | None = None
-        """Called at each safe point, before any save."""
-        self.save_due = False
-        """A save is pending. The loop may set it, on every rank in the same step."""
-
         self._context = context
         self._position = position
-        self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
-        self._accumulation = Accumulation(TrainState())
-        self._accumulated_steps = 0
-        """The number of consecutive steps that only accumulated gradients."""
-        self._every_epochs = EveryEpochs(None, position.completed_epochs)
-        self._stop_by: float | None = None
-        """Set when a stop is pending. Ranks stop at the next resumable step, or at any step after this Unix time."""
         self._rank = 0
         self._strategy = ""
         """The name of the parallelism, which is stored with each save."""
         self._from_disk = False
         """The state was restored from a checkpoint, and not from a snapshot."""
-        self._asked_step: int | None = None
-        """The last step for which `save_is_due` has advanced the schedules."""
         self._state: Callable[[], TrainState | None] = lambda: None
         """A weak reference to the training state."""
+
+        # Where the state goes
+        self.checkpoints: CheckpointManager | NoCheckpoints = NoCheckpoints()
+        self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
+        self.after_snapshot: Callable[[], object] | None = None
+        """Called at each safe point, before any save."""
+
+        # When a checkpoint is due
+        self.policy = DiskPolicy()
+        self.save_due = False
+        """A save is pending. The loop may set it, on every rank in the same step."""
+        self._every_epochs = EveryEpochs(None, position.completed_epochs)
+        self._asked_step: int | None = None
+        """The last step for which `save_is_due` has advanced the schedules."""
+
+        # Gradients are not saved, so a pending save waits for a step in which no rank is accumulating them.
+        self._accumulation = Accumulation(TrainState())
+        self._accumulated_steps = 0
+        """The number of consecutive steps that only accumulated gradients."""
+        self._stop_by: float | None = None
+        """The Unix time at which a pending stop gives up that wait, because half of its time is gone."""
 
     # Before the first step
 
@@ -122,6 +105,7 @@ class StateSaver(Saver):
         self._rank = rank
         self._state = weakref.ref(train_state)
         if directory := env.get(env.CHECKPOINT_DIR):
+            # The checkpoints live as long as the process, and must not keep the script's model alive.
             state_proxy = weakref.proxy(train_state)
             checkpoints = CheckpointManager(self._context, state_proxy, directory, rank, world_size, settings)
             if isinstance(self.checkpoints, CheckpointManager):
@@ -186,26 +170,16 @@ class StateSaver(Saver):
         if restored is not None and not self._from_disk:
             self._update_memory_tier()
 
-    # Steps
+    # The ordinary step
 
     def begin_step(self) -> None:
         self._memory.before_step()
-
-    def snapshot_is_due(self) -> bool:
-        """For a loop that comes to its safe point only on demand. It asks this and `save_is_due` at every step."""
-        return self._memory.is_due(self._position.step)
-
-    def save_is_due(self) -> bool:
-        """Return whether a save is pending, or is due after this step. Collective."""
-        self.save_due |= self._timed_save_is_due()
-        self._asked_step = self._position.step
-        return self.save_due
 
     def snapshot(self, *, last: bool) -> None:
         """Take a snapshot if one is due after this step. The `last` step of the training gets none."""
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self._accumulated_steps:
-            # Publish the last step that has left no accumulated gradients.
+            # If the script raises from here on, the next attempt will save after this step, in `save_for_retry`.
             self._context.boundary = self._position.step
         for name in self._accumulation.unprotected:
             self._context.report_risk(
@@ -221,25 +195,11 @@ class StateSaver(Saver):
         if not last:
             self.save_for_retry()
 
-    def snapshot_now(self, *, last: bool) -> None:
-        """Take a snapshot even if none was due, unless its memory is not ready yet."""
-        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
-
-    def save_for_retry(self) -> None:
-        """Save and wait, if an earlier attempt raised an exception after this step. Collective.
-
-        The exception is likely to recur, and the job then fails with all but the failing step saved.
-        """
-        if self._position.step != self._context.settings.save_at or handed_over(self._context):
-            return
-        if not self._may_save():
-            return
-        self.checkpoints.finish()  # a save in progress may be reading the slot
-        # With `last`, the budget for snapshots does not apply.
-        self.snapshot_now(last=True)
-        if self.policy.has_room():
-            progress = self._progress()
-            self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
+    def _update_memory_tier(self) -> None:
+        """Tell the memory tier that the step is done, so that it takes a snapshot if one is due."""
+        progress = self._position.progress()
+        progress.strategy = self._strategy
+        self._memory.step_done(progress, self._position.cursor_later(), accumulating=self.accumulating)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:
         """Start a checkpoint if one is due or requested. For a stop and for the `last` step, wait for it."""
@@ -253,7 +213,7 @@ class StateSaver(Saver):
             return SaveStatus.SAVED
         if not self.save_due:
             return SaveStatus.NOT_SAVED
-        if not self._may_save():
+        if not self._gradients_allow_save():
             return SaveStatus.POSTPONED
 
         self.save_due = False
@@ -263,6 +223,8 @@ class StateSaver(Saver):
         if not stopping:
             self.checkpoints.save(progress, reusable)
             return SaveStatus.SAVED
+
+        # The job stops after this step, so wait for the write, and take no further snapshots.
         saved = self.checkpoints.save_now(progress, reusable)
         self.finish()
         self._memory = NoMemoryTier()
@@ -284,12 +246,68 @@ class StateSaver(Saver):
         self.checkpoints.skip()
         return False
 
+    def _gradients_allow_save(self) -> bool:
+        """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
+        stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
+        late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
+        may_save = self.checkpoints.agreed(ready=not self.accumulating, late=late)
+        if may_save and self.accumulating and self._rank == 0:
+            self._context.warn(
+                f"step {self._position.step} is saved although no optimizer has stepped for "
+                f"{self._accumulated_steps} steps: resuming from it loses the accumulated gradients"
+            )
+        return may_save
+
     def on_any_rank(self, own: bool) -> bool:
         """Return whether `own` is true on any rank. Collective."""
         # This borrows the vote on saves, which passes only if all ranks are `ready`. Without a checkpoint directory it
         # always passes, so that only `own` counts.
         is_false_everywhere = self.checkpoints.agreed(ready=not own, late=False)
         return not is_false_everywhere or own
+
+    @property
+    def accumulating(self) -> bool:
+        """Whether the last step only accumulated gradients."""
+        return self._accumulated_steps > 0
+
+    def _progress(self) -> Progress:
+        progress = self._position.progress()
+        build_cursor = self._position.cursor_later()
+        return replace(progress, cursor=build_cursor(), strategy=self._strategy)
+
+    # For a loop that comes to its safe point only on demand, and so asks at every step whether it should
+
+    def snapshot_is_due(self) -> bool:
+        return self._memory.is_due(self._position.step)
+
+    def save_is_due(self) -> bool:
+        """Return whether a save is pending, or is due after this step. Collective."""
+        self.save_due |= self._timed_save_is_due()
+        self._asked_step = self._position.step
+        return self.save_due
+
+    # Saves outside the schedule
+
+    def snapshot_now(self, *, last: bool) -> None:
+        """Take a snapshot even if none was due, unless its memory is not ready yet."""
+        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
+
+    def save_for_retry(self) -> None:
+        """Save and wait, if an earlier attempt raised an exception after this step. Collective.
+
+        Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
+        job fails with all but step 51 saved.
+        """
+        if self._position.step != self._context.settings.save_at or handed_over(self._context):
+            return
+        if not self._gradients_allow_save():
+            return
+        self.checkpoints.finish()  # a save in progress may be reading the slot
+        # With `last`, the budget for snapshots does not apply.
+        self.snapshot_now(last=True)
+        if self.policy.has_room():
+            progress = self._progress()
+            self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
 
     # After the last step
 
@@ -319,30 +337,3 @@ class StateSaver(Saver):
             self.checkpoints.finish()
         else:
             self.checkpoints.abandon()
-
-    @property
-    def accumulating(self) -> bool:
-        """Whether the last step only accumulated gradients."""
-        return self._accumulated_steps > 0
-
-    def _progress(self) -> Progress:
-        progress = self._position.progress()
-        build_cursor = self._position.cursor_later()
-        return replace(progress, cursor=build_cursor(), strategy=self._strategy)
-
-    def _update_memory_tier(self) -> None:
-        progress = self._position.progress()
-        progress.strategy = self._strategy
-        self._memory.step_done(progress, self._position.cursor_later(), accumulating=self.accumulating)
-
-    def _may_save(self) -> bool:
-        """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
-        stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
-        late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
-        may_save = self.checkpoints.agreed(ready=not self.accumulating, late=late)
-        if may_save and self.accumulating and self._rank == 0:
-            self._context.warn(
-                f"step {self._position.step} is saved although no optimizer has stepped for "
-                f"{self._accumulated_steps} steps: resuming from it loses the accumulated gradients"
-            )
-        return may_save

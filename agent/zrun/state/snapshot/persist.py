@@ -40,7 +40,7 @@ from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error, is_full
 from zrun.state.snapshot.contents import SnapshotKey
 from zrun.state.snapshot.division import Division
-from zrun.state.snapshot.merge import gather_snapshot
+from zrun.state.snapshot.gather import gather_snapshot
 from zrun.state.snapshot.rank_files import RankFiles
 from zrun.state.snapshot.survey import SnapshotSurvey
 from zrun.state.tensors.collector import collector_paused

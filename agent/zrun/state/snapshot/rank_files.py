@@ -41,7 +41,7 @@ from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entri
 from zrun.restart.models.byte_view import dtype_of
 from zrun.state.disk.write_errors import make_disk_full_error
 from zrun.state.snapshot.contents import SnapshotKey, StoredShard
-from zrun.state.snapshot.merge import GatheredSnapshot
+from zrun.state.snapshot.gather import GatheredSnapshot
 from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles
 

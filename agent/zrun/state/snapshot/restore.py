@@ -17,7 +17,7 @@ from zrun.state.components.compatibility import find_differences
 from zrun.state.components.progress import Progress, RestoreResult
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.after_load import Incomplete, check_frozen, finish_restore, read_progress
-from zrun.state.snapshot.merge import SnapshotReader
+from zrun.state.snapshot.reader import SnapshotReader
 from zrun.state.snapshot.search import Gathered, Snapshot, SnapshotSearch
 from zrun.state.tensors.reader import describe_places
 from zrun.watch.rank.consensus import Consensus

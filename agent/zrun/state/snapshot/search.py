@@ -14,8 +14,8 @@ from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.choice import Choice, DiskSurvey, RankReport, choose, describe_incomplete, survey_disk
 from zrun.state.snapshot.contents import SnapshotKey
 from zrun.state.snapshot.files import find_local_files, this_node
+from zrun.state.snapshot.gather import GatheredSnapshot, gather_snapshot
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex
-from zrun.state.snapshot.merge import GatheredSnapshot
 from zrun.watch.rank.consensus import Consensus
 
 Snapshot = AssembledSnapshot | GatheredSnapshot
@@ -118,7 +118,7 @@ class SnapshotSearch:
         # Exchange the nodes' lists of shards, and work out from them where each shard can be read.
         listings = [node_listing for node_listing, _ in self._consensus.distinct(listing)]
         merged = merge.merge_nodes(key, listings, self._node.number, memory)
-        snapshot = merge.gather_snapshot(self._consensus, key, merged)
+        snapshot = gather_snapshot(self._consensus, key, merged)
         if not isinstance(snapshot, str):
             self._gathered[key] = snapshot
         return snapshot

@@ -24,7 +24,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import last_incident
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import LOOPBACK, Backend, command, find_local_address, read
-from zrun.render.slurm import AGENTS
+from zrun.render.slurm_agents import AGENTS
 from zrun.spec.job import JobSpec
 
 MAX_REQUEUES_WITHOUT_PROGRESS: Final = 2

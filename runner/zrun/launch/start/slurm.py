@@ -30,7 +30,7 @@ from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.start.embedded import announce_choice, create_run, unless_foreign
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.render import slurm
+from zrun.render import slurm, slurm_flags
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.write import to_yaml
@@ -64,8 +64,8 @@ class _AcceptedJob:
 
 def list_tasks(spec: JobSpec) -> list[str]:
     """Return the tasks of the job's array. Any other job has the one task ""."""
-    array = slurm.job_options(spec).get("--array") or env.get("SBATCH_ARRAY_INX")
-    return slurm.array_tasks(array) if array else [""]
+    array = slurm_flags.job_options(spec).get("--array") or env.get("SBATCH_ARRAY_INX")
+    return slurm_flags.array_tasks(array) if array else [""]
 
 
 def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: list[str]) -> list[RunFolder]:
@@ -88,7 +88,7 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
         script = _render(request)
         folders = [choice.folder or create_run(job_file.spec, job_file) for job_file, choice in planned]
         try:
-            accepted = _sbatch(script, slurm.sbatch_arguments(request.spec))
+            accepted = _sbatch(script, slurm_flags.sbatch_arguments(request.spec))
         except (UsageError, KeyboardInterrupt):
             # Remove only the directories that were created above.
             for folder in set(folders) - {choice.folder for choice in choices}:
@@ -114,7 +114,7 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
 
     last_slurm_job = runs.read_slurm_job(folder)
     task = last_slurm_job.task if last_slurm_job else ""
-    arguments = slurm.sbatch_arguments(spec)
+    arguments = slurm_flags.sbatch_arguments(spec)
     if task:
         arguments.append(f"--array={task}")
     accepted = _sbatch(script, arguments, before["folder"] if Path(before["folder"]).is_dir() else None)
@@ -172,8 +172,8 @@ def _sbatch_variables() -> dict[str, str]:
 
 def _render(request: RenderRequest) -> str:
     """Return the batch script, and print its hints. SBATCH_* variables supply options that the job file lacks."""
-    in_job_file = slurm.job_options(request.spec)
-    inherited = {option: env.get(name) for name, option in slurm.VARIABLES.items() if option not in in_job_file}
+    in_job_file = slurm_flags.job_options(request.spec)
+    inherited = {option: env.get(name) for name, option in slurm_flags.VARIABLES.items() if option not in in_job_file}
     options = tuple(f"{option}={value}" for option, value in inherited.items() if value)
     script = slurm.render(replace(request, options=options))
     for hint in script.hints:

@@ -1,1 +1,4 @@
-"""What a node knows of its current attempt. record.py holds it, and rank_events.py adds what the ranks report."""
+"""What a node knows of its current attempt. record.py holds it, and rank_events.py adds what the ranks report.
+
+rank_failure.py and failure_details.py turn the record of one rank into a Failure.
+"""

@@ -21,14 +21,13 @@ from zrun.decisions.job.membership.node_faults import is_unexplained_hang
 from zrun.decisions.job.recovery.batch_quarantine import QuarantineDecision, decide_quarantine
 from zrun.decisions.job.recovery.batch_strikes import is_newly_located, steps_to_synchronize
 from zrun.decisions.job.recovery.different_paths import reason_not_to_start_over
+from zrun.decisions.job.recovery.epoch_errors import is_at_one_place, recurs_in_each_epoch
 from zrun.decisions.job.recovery.error_patterns import (
     Occurrence,
     find_occurrences,
     first_at_each_step,
-    is_at_one_place,
     is_in_first_step,
     is_script_exception,
-    recurs_in_each_epoch,
 )
 from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.recovery.start_errors import describe_start_error

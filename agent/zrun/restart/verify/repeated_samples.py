@@ -1,0 +1,99 @@
+"""Finds the samples that a step had in an earlier attempt, and reports what it means if a resume gives it others.
+
+Each attempt has a record of its batches, a `RankRecord`. There, `used_in(step)` gives the indices of a step's samples,
+and `passes[step]` identifies its epoch as [the number of the loader's pass, the dataset's length, the number of ranks].
+A stream has no indices, so RepeatedStream compares digests of its content instead.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from zrun.core import env
+from zrun.core.run_dir import RunFolder
+from zrun.formats.batches.records import RankRecord
+from zrun.restart.verify.repeated_stream import RepeatedStream
+from zrun.restart.verify.results import FoundRisk, Result, Risk
+from zrun.watch.rank.context import RankContext
+
+_ORDER_HINT: Final = (
+    "Make each epoch's order depend only on a seed and the epoch's number, not on the epochs before it, and on a "
+    "resume skip the batches that it has already used."
+)
+_STREAM_HINT: Final = f"Unless just a random augmentation differs, samples may be repeated or omitted. {_ORDER_HINT}"
+
+
+class RepeatedSamples:
+    """Holds one rank's batches from the first of `attempts` that has taken the step after `resumed`.
+
+    RepeatedSteps compares what `old_and_new` returns, and calls `report_difference` if they differ. How many samples
+    were used twice as a result is known only at `epoch_ended`.
+    """
+
+    def __init__(self, rank: RankContext, resumed: int, attempts: Sequence[int]) -> None:
+        self._rank = rank
+        self._resumed_step = resumed
+        run = RunFolder(Path(env.get(env.RUN_DIR)))
+        batches = (RankRecord.read(run.batch_records(attempt), rank.rank) for attempt in attempts)
+        self.earlier_batches = next((record for record in batches if resumed + 1 in record.steps), RankRecord([]))
+        self._stream = RepeatedStream(self.earlier_batches)
+        self._samples_before_save: set[str] = set()
+        """After a difference in the interrupted epoch: the samples that it had used before the save."""
+
+    def old_and_new(
+        self, step: int, old_indices: list[str], new_batches: RankRecord
+    ) -> tuple[list[str], list[str]] | None:
+        """Return the step's samples in both attempts, or None if they prove nothing."""
+        if not self._has_same_layout(step, new_batches):
+            return None
+        if old_indices:
+            return old_indices, new_batches.used_in(step)
+        return self._stream.evidence(step, new_batches)
+
+    def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
+        """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
+        earlier = self.earlier_batches.passes
+        if step not in earlier or step not in batches.passes:
+            return False
+        return earlier[step][1:] == batches.passes[step][1:]  # all but the number of the pass
+
+    def report_difference(self, repeated_step: int) -> FoundRisk:
+        """Return the risk for a step that has got other samples, and remember those that its epoch might now repeat."""
+        subject = f"after the resume, step {repeated_step}"
+        # If the step has no recorded indices, its samples came from a stream.
+        if not self.earlier_batches.used_in(repeated_step):
+            return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other data from the stream than before", _STREAM_HINT)
+
+        steps_before_save = self._steps_before_save(repeated_step)
+        self._samples_before_save = {
+            sample for step in steps_before_save for sample in self.earlier_batches.used_in(step)
+        }
+        effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
+        return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
+
+    def _steps_before_save(self, repeated_step: int) -> list[int]:
+        """Return the steps that the epoch of `repeated_step` had taken before the save."""
+        passes = self.earlier_batches.passes
+        return [step for step in passes if step <= self._resumed_step and passes[step] == passes[repeated_step]]
+
+    def epoch_ended(self) -> list[Result]:
+        """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
+        rank = self._rank
+        trained_samples = self._samples_before_save
+        self._samples_before_save = set()
+        if not trained_samples or rank.rank != 0 or rank.batch_record is None:
+            return []
+
+        batches = rank.batch_record.read()
+        first = self._resumed_step + 1
+        # The first step's record may begin with batches that the script has read only to skip them.
+        batch_size = len(self.earlier_batches.used_in(first))
+        used_samples = set(batches.used_in(first)[-batch_size:])
+        for step, loader_pass in batches.passes.items():
+            if step > first and loader_pass == batches.passes.get(first):
+                used_samples.update(batches.used_in(step))
+
+        if not (count := len(trained_samples & used_samples)):
+            return []
+        amount = f"at least {count}" if rank.world_size > 1 else count
+        return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
