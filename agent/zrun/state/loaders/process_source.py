@@ -1,12 +1,9 @@
-"""Takes and loads the state of a stream (an IterableDataset) or of a stateful loader in the rank's own process.
+"""Lets a resume jump into a stream (an IterableDataset) or a stateful loader, instead of reading it from its start.
 
-This lets a resume jump into a stream, instead of reading it again from its start.
+During training, zrun takes a *mark* now and then: the state_dict() and the random generators just before one batch.
+With a mark at batch 500, a resume at batch 520 loads that mark, and reads only 20 batches again. This is a *seek*.
 
-During training, `before_read` and `after_read` take a *mark* now and then: the state before one batch. Its content is a
-*part*, with the state_dict() and the random generators. The `Track` counts the batches of a pass as its `position`,
-says when a mark is due, and keeps the marks. The *origin* is the mark before the first batch.
-
-A resume *seeks*: `open` loads a mark and starts a pass there. If that leads to the wrong batches, `undo` follows.
+A mark has one *part* for each process that has state. This module covers the case in which that is the rank alone.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,8 +24,8 @@ from zrun.watch.objects.global_states import preserve_states
 class InProcess(Source):
     """Marks and seeks through the state_dict() of `owner`: the loader itself, or a stream that is read without workers.
 
-    A state becomes a mark only once the next batch has arrived. If the stream has ended instead, the state may already
-    describe its next pass.
+    Each pass over the data starts with `begin`, or with `open` for a seek. It calls `before_read` and `after_read`
+    around every batch, and then `end_pass`. Its `track` counts the batches, says when a mark is due, and keeps them.
     """
 
     def __init__(self, loader: Any, owner: Any) -> None:
@@ -38,37 +35,46 @@ class InProcess(Source):
         self._limit_mib = stream_state.LOADER_MIB if self.has_own_state else stream_state.DATASET_MIB
         self._state = StreamState(owner, self._limit_mib)
         self._taken: TakenState | None = None
-        """The state from `before_read`, which `after_read` turns into a mark. Its `part` is None after a failure."""
+        """The state from `before_read`, which `after_read` turns into a mark."""
         self._takes = 0
         self._generators: dict[str, Any] = {}
+
+        # The remaining fields are used only after a seek.
         self._loaded_part: dict[str, Any] | None = None
         """The part that `open` has loaded. Its generators are restored just before the first read."""
         self._before_seek: _Backup | None = None
         self._has_stopped_workers = False
 
+    # Taking marks
+
     def before_read(self, track: Track, iterator: Any) -> None:  # noqa: ARG002
         self._taken = None
-        if self._loaded_part is not None:
+        if self._loaded_part is not None:  # the first read after a seek
             self._find_generators()
             stream_state.restore_generators(self._loaded_part, self._generators)
             self._loaded_part = None
-        elif not track.position:
+        elif not track.position:  # the first read of an ordinary pass
             self.take_origin(track)
         elif track.wants_mark():
             self._taken = self._take()
 
     def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:  # noqa: ARG002
+        """Make a mark of the state that was taken before this batch. A seek checks itself by the batch's `digest`.
+
+        This has to wait for the batch. Had the stream ended instead, the state might already describe its next pass.
+        """
         if not track.position and track.origin is not None:
             track.origin.digest = digest
         if self._taken is None:
             return
-        if self._taken.part is None:
+        if self._taken.part is None:  # the state could not be taken, and `obstacle` says why
             track.give_up(self._taken.obstacle)
         else:
             track.add(Mark(track.position, [self._taken.part], digest, track.read_s), self._taken.cost_s)
 
     def take_origin(self, track: Track) -> None:
-        # An error is no obstacle yet, because many streams have no state before their first sample.
+        """Take the track's `origin`, which is the mark before the first batch."""
+        # A failure is ignored here, because many streams have no state before their first sample.
         if track.origin is None and (part := self._take().part) is not None:
             track.origin = Mark(0, [part])
 
@@ -88,7 +94,10 @@ class InProcess(Source):
             if len(held) <= worker_generators.MAX_GENERATORS:
                 self._generators |= held
 
+    # Seeking
+
     def open(self, mark: Mark, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Load the mark, and return an iterator that continues there. `iterate` creates the loader's iterator."""
         self._stop_workers()  # they have copies of the dataset, which the load would not reach
         self._before_seek = _Backup(self._owner)
         (self._loaded_part,) = mark.parts
@@ -99,12 +108,15 @@ class InProcess(Source):
         return iterator
 
     def undo(self) -> None:
+        """Take back a seek, for example because it has led to the wrong batches."""
         if self._before_seek is not None:
             self._stop_workers()
             self._before_seek.restore()
         self._before_seek = None
         self._loaded_part = None
         self._state = StreamState(self._owner, self._limit_mib)
+
+    # From one pass to the next
 
     def end_pass(self) -> None:
         """Keep a seek from affecting later epochs, as it would if the stream began each at the loaded offset."""
@@ -162,7 +174,9 @@ class _Backup:
         if self._part is not None:
             try:
                 self._state.load(self._part)
-            except Exception:  # the seek's load has failed likewise, and the batches that follow are still checked
+            except Exception:
+                # A broken load_state_dict() may be the very reason for this undo. The attributes must then suffice.
+                # The batches that follow are still checked.
                 self._part = None
             self._restore_attributes()  # again, because this load may have set attributes too
 
