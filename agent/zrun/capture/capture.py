@@ -97,7 +97,7 @@ class Capture:
         """The nest, with the state and the saver that belong to it. It is None until the nest is known."""
         self._resume: LoopResume | None = None
         """In a restart, it restores the saved state and checks the result."""
-        self._knows_of_debugger = False
+        self._has_warned_of_debugger = False
 
         # An earlier attempt has left a plan, which says where its loops were.
         if start.plan is not None and start.nest is not None:
@@ -130,13 +130,19 @@ class Capture:
         state = LoopState(nest, self.passes, self.logs, self._start.environment)
         self._captured = CapturedLoop(self.rank, self.tracker, self._guard, nest, state)
 
+    def on_all_ranks(self, own: bool) -> bool:
+        """Return whether every rank has passed True. Collective."""
+        return not self.rank.part(StateSequence).open().on_any_rank(not own)
+
     # The hooks
 
     def _create_ddp(self, original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Tell the search for the nest about each DDP wrapper."""
         original(wrapper, *args, **kwargs)
         self._search.wrappers.add(wrapper)
 
     def _create_optimizer(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Refuse a loop that creates an optimizer, since only those from before the first save are saved."""
         if self._stage is _CaptureStage.SAVING and self._training.in_training_thread():
             # A new optimizer is harmless after the loop. If the script has left it, this sets the stage to LEFT.
             self._check_still_inside()
@@ -173,7 +179,8 @@ class Capture:
             if self._stage is _CaptureStage.SEARCHING:
                 self._find_nest(sys._getframe())  # noqa: SLF001 - documented
             if self._stage in {_CaptureStage.SEARCHING, _CaptureStage.OFF}:
-                return
+                return  # the search needs another step, or has ended without a nest
+
             self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
             # During a trace, the step stays open until `_arrived`.
             ends_now = not self._tracer.is_armed
@@ -181,12 +188,13 @@ class Capture:
             self._end_step()
 
     def _find_nest(self, innermost: FrameType) -> None:
+        """Look for the nest in the stack that ends in `innermost`. That may take several steps."""
         if not self._search.is_plain_loop():
             self._switch_off()
         elif (nest_and_frame := self._search.after_step(innermost)) is not None:
             nest, step_frame = nest_and_frame
             self._use_nest(nest)
-            nest.bind(step_frame, self._on_nest_left)
+            nest.bind(step_frame, self._on_nest_left)  # it is called once the nest's frame is freed
             self._stage = _CaptureStage.FOUND
 
     def _trace_if_due(self, innermost: FrameType) -> None:
@@ -204,8 +212,8 @@ class Capture:
             return
 
         frame = loop.nest.step_frame(innermost)
-        if sys.gettrace() is not None and not self._knows_of_debugger:
-            self._knows_of_debugger = True
+        if sys.gettrace() is not None and not self._has_warned_of_debugger:
+            self._has_warned_of_debugger = True
             self.rank.warn(f"{_NOT_CAPTURED} while a debugger or another trace function is set")
         can_trace = frame is not None and sys.gettrace() is None
         if self.on_all_ranks(can_trace) and frame is not None:
@@ -221,17 +229,23 @@ class Capture:
             # `reach` holds on to the frame, and returns whether the state can be taken there.
             can_save = frame is not None and feeders is not None and loop.state.reach(frame, feeders)
             if loop.saver is not None:
-                # The ordinary case. The ranks agree on whether `_end_step` may save.
+                # The ranks agree on whether `_end_step` may save.
                 loop.saver.arrive(can_save=can_save)
-            elif self.on_all_ranks(can_save) and frame is not None:
-                # This is the first safe point. Create the saver, and the plan by which a restart finds the loop.
-                planned = loop.begin(frame, self._start.arguments, self._search.steps_before)
-                self.files.recorder.begin(planned.training)
-                self._stage = _CaptureStage.SAVING
-            elif self._training.step > self._search.steps_before + MAX_SEARCHED_STEPS:
-                # Every trace so far has ended without a safe point.
-                raise RefusalError(f"the loop at {loop.nest.levels[-1].place} always ends after one step")
+            else:
+                self._begin_saving(frame, can_save=can_save)
         self._end_step()
+
+    def _begin_saving(self, frame: FrameType | None, *, can_save: bool) -> None:
+        """At the first safe point of all ranks, create the saver, and the plan by which a restart finds the loop."""
+        loop = self._loop
+        set_up_steps = self._search.steps_before  # those that the script has taken before the nest
+        if self.on_all_ranks(can_save) and frame is not None:
+            planned = loop.begin(frame, self._start.arguments, set_up_steps)
+            self.files.recorder.begin(planned.training)  # `training` is an id that ties the saves to this loop
+            self._stage = _CaptureStage.SAVING
+        elif self._training.step > set_up_steps + MAX_SEARCHED_STEPS:
+            # Every trace so far has ended without a safe point.
+            raise RefusalError(f"the loop at {loop.nest.levels[-1].place} always ends after one step")
 
     def _raised(self) -> None:
         """Stop saving, because an exception has left the step loop.
@@ -249,15 +263,12 @@ class Capture:
             if self._stage is _CaptureStage.SAVING:
                 self._training.end_step()
         finally:
-            if loop.saver is None:
+            if loop.saver is None:  # the saving has not begun, or has just been switched off
                 loop.state.leave()
             else:
                 if loop.state.was_taken:
                     self.files.recorder.state_taken()
                 loop.saver.depart()
-
-    def on_all_ranks(self, own: bool) -> bool:
-        return not self.rank.part(StateSequence).open().on_any_rank(not own)
 
     # Resuming
 
@@ -284,7 +295,7 @@ class Capture:
         loop.state.reach(frame, feeders)
         loop.begin_after_resume(resume.plan.training, resume.values, resume.restored)
 
-        self.files.recorder.begin(resume.plan.training)  # `training` is the training's id
+        self.files.recorder.begin(resume.plan.training)
         # A file is *ahead* if the earlier attempt changed it after the saved step. The loop must not read one.
         self.files.ahead.begin(step, resume.refuse, Exemptions().covers)
         with self.tracker.paused():  # these file operations are not the script's
@@ -297,7 +308,10 @@ class Capture:
         if self.rank.rank == 0:
             self.rank.say(f"resuming the loop at {loop.nest.levels[-1].place} from zrun's state of step {step}")
 
-    # Ending
+    # Noticing that the script has left the nest
+    #
+    # zrun must then let go of the models, whose memory the script may need. No hook runs at the end of a loop, so there
+    # are several ways to notice it, which all lead to `_leave`.
 
     def _poll(self, at_boundary: bool) -> None:
         """Notice that the script has left the nest, or that a requested stop is overdue.
@@ -337,7 +351,10 @@ class Capture:
             self._on_nest_left()
 
     def _on_nest_left(self) -> None:
-        """The script has left the nest. If another thread was the last to hold its frame, a poller notices that."""
+        """Stop saving, if this is the training thread.
+
+        Another thread gets here if it was the last to hold the nest's frame. `_poll` then notices the end later.
+        """
         if self._training.in_training_thread():
             self._leave(failed=isinstance(sys.exc_info()[1], Exception))
 
@@ -346,13 +363,15 @@ class Capture:
             self._stage = _CaptureStage.LEFT
             self._release(failed=failed)
 
+    # Ending
+
     def script_ended(self, error: BaseException | None) -> None:
         """Clean up, and find out whether the script's end means that its resume has failed."""
         if self.rank.child:  # a process that the rank has forked
             return
         if self._stage is _CaptureStage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
-        # A file that is ahead may have caused the error, as when `mkdir` finds the folder of a later step.
+        # The earlier attempt's output may have caused the error, as when `mkdir` finds the folder of a later step.
         if (declined := self.files.ahead.explain(error)) is not None:
             exits.refuse_resume(self.rank, declined)
         self._leave(failed=isinstance(error, Exception))

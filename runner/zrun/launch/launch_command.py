@@ -12,10 +12,10 @@ The base class Command (same_command.py) does this for whole commands. A launch 
 command_part.py calls `describe` for the identity, and builds a LaunchCommand with it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -40,21 +40,23 @@ _OF_THE_SHELL: Final = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
 
 def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation:
     """Describe the launch that this process was started for. Its command began at `began`."""
-    # Choose the words that stand for the command in the launch's identity.
-    if context.is_job_file:
-        words = [context.job]
-    elif "name" in context.options:
-        words = [context.options["name"]]
-    elif starts_launcher(context.words) and not any(" " in word for word in context.words):
-        # In `zrun torchrun train.py`, the command only repeats the launch's own words, so it adds nothing. That is not
-        # certain if a word has a space, since that word could be an inline shell script.
-        words = []
-    else:
-        words = context.words
-
+    words = _command_words(context)
     variables = env.snapshot()
     caller = Caller(words, Path(context.workdir), frozenset(changed_variables(context, variables)))
     return Invocation.of(spec, variables, began, caller)
+
+
+def _command_words(context: CommandContext) -> Sequence[str]:
+    """Return the words that stand for the command in the identity of each of its launches."""
+    if context.is_job_file:
+        return [context.job]
+    if "name" in context.options:  # `--name` identifies the command, whatever its arguments are
+        return [context.options["name"]]
+    if starts_launcher(context.words) and not any(" " in word for word in context.words):
+        # In `zrun torchrun train.py`, the command only repeats the launch's own words, so it adds nothing. That is not
+        # certain if a word has a space, since that word could be an inline shell script.
+        return []
+    return context.words
 
 
 def changed_variables(context: CommandContext, variables: Mapping[str, str]) -> dict[str, str | None]:
@@ -63,12 +65,6 @@ def changed_variables(context: CommandContext, variables: Mapping[str, str]) -> 
     # has those that were added, removed or changed since.
     names = {name for name, _ in env.fingerprints(variables).items() ^ context.typed_variables.items()} - _OF_THE_SHELL
     return {name: variables.get(name) for name in sorted(names) if not name.startswith("ZRUN_")}
-
-
-def old_digest(spec: JobSpec, context: CommandContext) -> str:
-    """Return the digest by which releases up to 0.4.0 identified the command."""
-    command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
-    return digest([command, which_copy(spec, env.snapshot())])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,48 +96,70 @@ class LaunchCommand(Command):
         return [self.see(folder) for folder in folders if folder.job not in self.used]
 
     def _twins(self) -> list[RunFolder]:
-        """Return the runs with the same identity, which get marked because a later repetition cannot tell them apart.
+        """Return the runs that have this launch's identity. `Command.record` marks them as ambiguous.
 
-        The base class finds those that are live. This adds the identical launches that the command has made before.
+        The base class finds those that are running now. This adds those of identical earlier lines in train.sh, unless
+        a file that they have read was `edited` in between.
         """
         used_runs = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
         same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited]
         return [*same, *super()._twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
-        """Return how this launch differs from a run of a release up to 0.4.0, or None if they cannot be the same.
-
-        Such a run has its identity in two files:
-
-            the command record   its variables, and `command`: one digest of the launch's `key` and the job's settings
-            the launch record    its words, and that `key`
-
-        The digest is computed again with today's settings, and must be equal. Words and variables may differ.
-        """
-        folder = record.folder
-        launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, self.old_command))
-        spec = self.spec
-        if launch is not None:
-            # Each launch got a `checkpoint.dir` of its own, which is among the digested settings. Use the old run's.
-            checkpoint = msgspec.structs.replace(spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
-            spec = msgspec.structs.replace(spec, checkpoint=checkpoint)
-            # A word may name a settings file, so the comparison needs the digests of the files that the old run read.
-            read_digests = sources.read(sources.locate(folder.root, 0)).values()
-            word_differences = old_records.compare_words(launch.words, self.invocation.own_words, read_digests)
-        else:
-            # The run directory is gone, and only the command record's copy beside the checkpoints is left. Rebuild the
-            # key of a first launch with today's words. The digest then matches only if the words are the very same.
-            launch = LaunchRecord(0, key=digest([self.old_command, digest(spec.run), 0]))
-            word_differences = Differences()
-
-        if word_differences is None or record.command != digest([[launch.key], *settings_of(spec, env.snapshot())]):
+        """Compare with a run of a release up to 0.4.0. Return None if it cannot be this launch's."""
+        old = _read_old_launch(self, record.folder)
+        if old.word_differences is None:
+            return None
+        # The settings must be equal. The record has only a digest of them, together with the key of its launch.
+        if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
             return None
 
         variables = self.invocation.identity.variables
-        changed = old_records.changed_variables(record.variables, folder.job, variables, launch.changing_variables)
-        # The old run did not record `changing_variables`, whose values looked new each time, like OUT=out/2026-01-31.
-        # If one names a place for results, assume that the script now writes elsewhere.
-        has_moved = word_differences.has_moved or any(
-            variables[name].is_place for name in variables.keys() & launch.changing_variables
+        # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
+        unrecorded = old.launch.changing_variables
+        changed = old_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
+        # If one of them names a place for results, assume that the script now writes elsewhere.
+        has_moved = old.word_differences.has_moved or any(
+            variables[name].is_place for name in variables.keys() & unrecorded
         )
-        return Differences(word_differences.words, changed, has_moved)
+        return Differences(old.word_differences.words, changed, has_moved)
+
+
+# The records of releases up to 0.4.0
+
+
+def old_digest(spec: JobSpec, context: CommandContext) -> str:
+    """Return the digest by which releases up to 0.4.0 identified the command."""
+    command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
+    return digest([command, which_copy(spec, env.snapshot())])
+
+
+class _OldLaunch(NamedTuple):
+    launch: LaunchRecord
+    spec: JobSpec
+    """Today's job, as the old launch would have had it."""
+    word_differences: Differences | None
+    """How today's words differ from the old ones, or None if even their number does."""
+
+
+def _read_old_launch(command: LaunchCommand, folder: RunFolder) -> _OldLaunch:
+    launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, command.old_command))
+    if launch is None:
+        return _assume_first_launch(command)
+
+    # Each launch got a `checkpoint.dir` of its own, which must not count as a changed setting.
+    checkpoint = msgspec.structs.replace(command.spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
+    spec = msgspec.structs.replace(command.spec, checkpoint=checkpoint)
+    # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
+    read_digests = sources.read(sources.locate(folder.root, 0)).values()
+    return _OldLaunch(launch, spec, old_records.compare_words(launch.words, command.invocation.own_words, read_digests))
+
+
+def _assume_first_launch(command: LaunchCommand) -> _OldLaunch:
+    """Stand in for a launch whose run directory is gone, so that only the record beside its checkpoints is left.
+
+    This builds the key that a command's first launch, number 0, would have had with today's words. If the old words
+    were different, so was the key, and `_compare_old` rejects the run.
+    """
+    key = digest([command.old_command, digest(command.spec.run), 0])
+    return _OldLaunch(LaunchRecord(0, key=key), command.spec, Differences())

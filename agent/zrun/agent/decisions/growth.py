@@ -2,17 +2,13 @@
 
 A leak ends a job hours after it began, with an error that does not point to it. monitor/growth.py therefore passes
 samples to a GrowthDetector, which warns in advance and names suspects after a failure. A resource's *room* is what is
-left of its limit, and a *holder* is a process, or a kind of process, that uses it.
+left of its limit.
 
 For example, a job has 80 GB of room at its first step, and leaks 10 GB an hour:
 
     after   taken              what happens
     2.7 h   1/3 of the room    from now on, an out-of-memory error is blamed on the leak (BLAME_SHARE)
     4 h     1/2 of the room    a warning that 4 h are left, unless the job will end sooner (WARN_SHARE)
-
-trend.py does the fitting. Its `Track` is the history of one amount: the parallel lists `times`, `steps`, `used` and
-`room`, whose indices are called *points*. Its `Trend` is a window of steady growth from point `first` to point `last`.
-After the 4 h above, the trend has a `first_room` of 80 GB, and has `taken` 40 GB.
 """
 
 from bisect import bisect_left
@@ -33,26 +29,12 @@ _NO_ROOM: Final = 0.03
 """With at most this share of its limit left, a resource counts as used up."""
 _NO_GROWTH: Final = 0.01
 """A change by less than this share of the limit is no growth."""
-_WARN_PARTS: Final = 6
-_BLAME_PARTS: Final = 4
-"""A window is split into this many parts. Its growth is steady if the lowest use rises from each part to the next."""
-_WARN_AFTER_S: Final = 8.0
-_WARN_POINTS: Final = 18
-"""The fewest points in a window for a warning. With fewer, noise alone may rise from each part to the next."""
-_OVERSHOOT: Final = 3.0
-"""Growth that slows down gets a warning only if it is still expected to take this many times its room."""
-_LEAST_COST: Final = 0.75
-"""The room must shrink by this share of the growth. Otherwise the ranks only map pages that exist anyway."""
 _LEAST_STEPS: Final = 2
 """Each half of a window must have this many steps. Growth within one step or evaluation usually ends with it."""
-_STEPLESS_S: Final = 5.0
-"""For a rank that fails outside a step, growth of this duration is blamed even if it spans no steps."""
-_DYING_S: Final = 15.0
-"""A failure may be reported this long after the tightest moment: a killed worker is noticed late."""
 
 
 class Holder(NamedTuple):
-    """A rank's own process, its loader workers, or its other children."""
+    """Who uses a resource: a rank's own process, its loader workers, or its other children."""
 
     rank: int
     role: Role = Role.RANK
@@ -84,10 +66,18 @@ class Sample(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Watched:
-    """The history of one limit: the total that counts against it, and each holder's share of that."""
+class _LimitHistory:
+    """The history of one limit: the total that counts against it, and each holder's share of that.
+
+    A Track has the parallel lists `times`, `steps`, `used` and `room`, whose indices are called *points*. It finds
+    Trends, which are windows of steady growth from a point `first` to a point `last`. After the 4 h of the module's
+    example, the trend has a `first_room` of 80 GB, and has `taken` 40 GB.
+    """
 
     latest: Reading
+    node: str
+    pids: Mapping[Holder, int]
+    """Each holder's largest process. The detector keeps this up to date."""
     track: Track = field(default_factory=Track)
     shares: dict[Holder, Track] = field(default_factory=dict)
 
@@ -113,121 +103,22 @@ class _Watched:
         limit = self.latest.limit
         return self.track.room[point] <= _NO_ROOM * limit and self.track.used[point] >= final_used - _NO_GROWTH * limit
 
-
-class GrowthDetector:
-    """Watches one attempt on one node.
-
-    Each limit has a track of what counts against it (trend.py). A leak and a cache look alike until the cache is full,
-    so a warning waits until steady growth has taken half of the room that it began with. That leaves about as much
-    time as the growth has lasted. After a failure less is enough, because the error says what ran out.
-
-    The tracks start over at the first step, so that loading the model and the data is no part of a trend.
-    """
-
-    def __init__(self, node: str) -> None:
-        self._node = node
-        self._watched: dict[tuple[Resource, Holder | None], _Watched] = {}
-        """The history of each limit. The holder in the key is None for a limit of the whole node."""
-        self._pids: dict[Holder, int] = {}
-        self._training = False
-        self._warned: set[Resource] = set()
-
-    def add(self, sample: Sample) -> None:
-        if sample.step and not self._training:
-            self._training = True
-            self._watched.clear()
-        self._pids.update(sample.pids)
-        for reading in sample.readings:
-            self._watched.setdefault((reading.resource, reading.holder), _Watched(reading)).add(sample, reading)
-
-    def take_warnings(self, total_steps: int, ends_in_s: float) -> list[Growth]:
-        """Return the growth that will reach its limit before the job ends, once for each resource.
-
-        `total_steps` is 0 if the job's length is unknown, which counts as endless. `ends_in_s` is the time limit.
-        """
-        warnings = []
-        for (resource, _), watched in self._watched.items():
-            if resource not in self._warned and (growth := self._forecast(watched, total_steps, ends_in_s)):
-                self._warned.add(resource)
-                warnings.append(growth)
-        return warnings
-
-    def suspects(self, rank: int, now: float, *, in_step: bool) -> list[Growth]:
-        """Return the growth that can have made this rank fail just now, the nearest to its limit first."""
-        relevant = [watched for (_, holder), watched in self._watched.items() if holder is None or holder.rank == rank]
-        suspects = [growth for watched in relevant if (growth := self._look_back(watched, now, in_step=in_step))]
-        return sorted(suspects, key=lambda growth: growth.room / growth.limit)
-
-    def _forecast(self, watched: _Watched, total_steps: int, ends_in_s: float) -> Growth | None:
-        """Return the growth to warn of, from the longest window that justifies a warning."""
-        track = watched.track
-        last = len(track.times) - 1
-        # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
-        least_growth = max(_NO_ROOM * watched.latest.limit, WARN_SHARE * min(track.room))
-        for trend in track.trends(last, _WARN_PARTS, least_growth):
-            # `to_come` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
-            # The remaining windows are shorter, and could only miss that flattening, so they are not tried.
-            if trend.to_come < _OVERSHOOT * track.room[last]:
-                return None
-
-            costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
-            is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
-            if is_brief or costs_no_room or not _spans_steps(track, trend):
-                continue
-
-            # `first_room` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
-            # 15 GB, the second term gives the 25 GB that are really left for the leak.
-            room = min(track.room[last], trend.first_room - trend.taken)
-            growth = self._describe(watched, trend, room, _WARN_PARTS)
-            in_workers = growth.role is Role.LOADER
-            # Until it has taken its share of the room, the growth may still be a cache.
-            if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
-                continue
-            if in_workers and _was_as_high_before(track, trend):
-                continue
-            if growth.left_s < min(ends_in_s, _training_left_s(track, trend, total_steps)):
-                return growth
-        return None
-
-    def _look_back(self, watched: _Watched, now: float, *, in_step: bool) -> Growth | None:
-        """Return the growth that led to the recent moment with the least room, if it is large enough to blame."""
-        track = watched.track
-        limit = watched.latest.limit
-        recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
-        if not recent:
-            return None
-
-        # Take the recent point with the least room, and then go back to where the growth first reached the limit.
-        last = min(reversed(recent), key=track.room.__getitem__)
-        room = track.room[last]
-        final_used = track.used[last]
-        while last and watched.is_stuck_at_limit(last - 1, final_used):
-            last -= 1
-
-        for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
-            outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
-            if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
-                # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
-                unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
-                growth = self._describe(watched, trend, room, _BLAME_PARTS)
-                return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unsampled_growth))
-        return None
-
-    def _describe(self, watched: _Watched, trend: Trend, room: float, parts: int) -> Growth:
-        reading = watched.latest
-        holders = [reading.holder] if reading.holder is not None else _find_growers(watched.shares, trend, parts)
+    def describe(self, trend: Trend, room: float, parts: int) -> Growth:
+        """Return the report of a trend. `parts` is the number of parts into which its window was split."""
+        reading = self.latest
+        holders = [reading.holder] if reading.holder is not None else _find_growers(self.shares, trend, parts)
         return Growth(
             resource=reading.resource,
-            node=self._node,
+            node=self.node,
             ranks=tuple(sorted(holder.rank for holder in holders)),
             role=holders[0].role if holders else Role.RANK,
-            pid=self._pids.get(holders[0], 0) if holders else 0,
+            pid=self.pids.get(holders[0], 0) if holders else 0,
             per_s=trend.per_s,
             lasted_s=trend.lasted_s,
             room=max(0, int(room)),
             limit=reading.limit,
             limit_name=reading.limit_name,
-            across_steps=_spans_steps(watched.track, trend),
+            across_steps=_spans_steps(self.track, trend),
         )
 
 
@@ -250,6 +141,105 @@ def _spans_steps(track: Track, trend: Trend) -> bool:
     return track.steps[trend.first] + _LEAST_STEPS <= middle <= track.steps[trend.last] - _LEAST_STEPS
 
 
+class GrowthDetector:
+    """Watches one attempt on one node.
+
+    The histories start over at the first step, so that loading the model and the data is no part of a trend.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._histories: dict[tuple[Resource, Holder | None], _LimitHistory] = {}
+        """The history of each limit. The holder in the key is None for a limit of the whole node."""
+        self._pids: dict[Holder, int] = {}
+        self._training = False
+        self._warned: set[Resource] = set()
+
+    def add(self, sample: Sample) -> None:
+        if sample.step and not self._training:
+            self._training = True
+            self._histories.clear()
+        self._pids.update(sample.pids)
+        for reading in sample.readings:
+            key = (reading.resource, reading.holder)
+            history = self._histories.setdefault(key, _LimitHistory(reading, self._node, self._pids))
+            history.add(sample, reading)
+
+    def take_warnings(self, total_steps: int, ends_in_s: float) -> list[Growth]:
+        """Return the growth that will reach its limit before the job ends, once for each resource.
+
+        `total_steps` is 0 if the job's length is unknown, which counts as endless. `ends_in_s` is the time limit.
+        """
+        warnings = []
+        for (resource, _), history in self._histories.items():
+            if resource not in self._warned and (growth := _growth_to_warn_of(history, total_steps, ends_in_s)):
+                self._warned.add(resource)
+                warnings.append(growth)
+        return warnings
+
+    def suspects(self, rank: int, now: float, *, in_step: bool) -> list[Growth]:
+        """Return the growth that can have made this rank fail just now, the nearest to its limit first."""
+        relevant = [
+            history for (_, holder), history in self._histories.items() if holder is None or holder.rank == rank
+        ]
+        suspects = [growth for history in relevant if (growth := _growth_to_blame(history, now, in_step=in_step))]
+        return sorted(suspects, key=lambda growth: growth.room / growth.limit)
+
+
+# Warning in advance
+
+_WARN_PARTS: Final = 6
+"""A window is split into this many parts. Its growth is steady if the lowest use rises from each part to the next."""
+_WARN_AFTER_S: Final = 8.0
+_WARN_POINTS: Final = 18
+"""The fewest points in a window for a warning. With fewer, noise alone may rise from each part to the next."""
+_OVERSHOOT: Final = 3.0
+"""Growth that slows down gets a warning only if it is still expected to take this many times its room."""
+_LEAST_COST: Final = 0.75
+"""The room must shrink by this share of the growth. Otherwise the ranks only map pages that exist anyway."""
+
+
+def _growth_to_warn_of(history: _LimitHistory, total_steps: int, ends_in_s: float) -> Growth | None:
+    """Return the growth to warn of, from the longest window that justifies a warning.
+
+    A leak and a cache look alike until the cache is full, so a warning waits until steady growth has taken half of the
+    room that it began with. That leaves about as much time as the growth has lasted.
+    """
+    track = history.track
+    last = len(track.times) - 1
+    # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
+    least_growth = max(_NO_ROOM * history.latest.limit, WARN_SHARE * min(track.room))
+    for trend in track.trends(last, _WARN_PARTS, least_growth):
+        # `to_come` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
+        # The remaining windows are shorter, and could only miss that flattening, so they are not tried.
+        if trend.to_come < _OVERSHOOT * track.room[last]:
+            return None
+
+        if not _is_convincing(track, trend):
+            continue
+
+        # `first_room` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
+        # 15 GB, the second term gives the 25 GB that are really left for the leak.
+        room = min(track.room[last], trend.first_room - trend.taken)
+        growth = history.describe(trend, room, _WARN_PARTS)
+        in_workers = growth.role is Role.LOADER
+        # Until it has taken its share of the room, the growth may still be a cache.
+        if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
+            continue
+        if in_workers and _was_as_high_before(track, trend):
+            continue
+        if growth.left_s < min(ends_in_s, _training_left_s(track, trend, total_steps)):
+            return growth
+    return None
+
+
+def _is_convincing(track: Track, trend: Trend) -> bool:
+    """Whether the growth has lasted, has really used up room, and has gone on from step to step."""
+    costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
+    is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
+    return not is_brief and not costs_no_room and _spans_steps(track, trend)
+
+
 def _was_as_high_before(track: Track, trend: Trend) -> bool:
     """Whether the use was about as high before this trend, as when loader workers fill up again in each epoch."""
     earlier_peak = max(track.used[: trend.first], default=0)
@@ -263,3 +253,41 @@ def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:
     if total_steps < step:
         return float("inf")
     return (total_steps - step) * trend.lasted_s / (step - track.steps[trend.first])
+
+
+# Blaming a failure on growth
+
+_BLAME_PARTS: Final = 4
+"""Like _WARN_PARTS."""
+_STEPLESS_S: Final = 5.0
+"""For a rank that fails outside a step, growth of this duration is blamed even if it spans no steps."""
+_DYING_S: Final = 15.0
+"""A failure may be reported this long after the tightest moment: a killed worker is noticed late."""
+
+
+def _growth_to_blame(history: _LimitHistory, now: float, *, in_step: bool) -> Growth | None:
+    """Return the growth that led to the recent moment with the least room, if it is large enough to blame.
+
+    This needs less evidence than a warning, because the rank's error says what has run out.
+    """
+    track = history.track
+    limit = history.latest.limit
+    recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
+    if not recent:
+        return None
+
+    # Take the recent point with the least room, and then go back to where the growth first reached the limit.
+    last = min(reversed(recent), key=track.room.__getitem__)
+    room = track.room[last]
+    final_used = track.used[last]
+    while last and history.is_stuck_at_limit(last - 1, final_used):
+        last -= 1
+
+    for trend in track.trends(last, _BLAME_PARTS, _NO_GROWTH * limit):
+        outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
+        if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or _spans_steps(track, trend)):
+            # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
+            unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
+            growth = history.describe(trend, room, _BLAME_PARTS)
+            return replace(growth, exhausted=room <= max(_NO_ROOM * limit, unsampled_growth))
+    return None

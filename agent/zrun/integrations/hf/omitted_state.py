@@ -15,6 +15,7 @@ from torch import nn
 from zrun.integrations.hf.checkpoints import LOAD_METHODS
 from zrun.integrations.hf.parts import second_models
 from zrun.state.attributes.attributes import Attributes, by_class
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded
@@ -37,7 +38,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
 
 
 def _fingerprint_containers(trainer: Any, attributes: Attributes, names: Collection[str]) -> dict[str, Any]:
-    survey = attributes.find()
+    survey = AttributeSurvey(attributes)
     values = {name: value for name, value in attributes.of("trainer", trainer).items() if name in names}
     return {name: survey.fingerprint(value) for name, value in values.items() if _contains_tensors(value)}
 

@@ -2,7 +2,7 @@
 
 `attribute_state` is the entry point, and uses three modules:
 
-    attributes    finds them, with `class_names` and `fingerprints`
+    survey        finds them, with `attributes`, `class_names` and `fingerprints`
     saver         chooses those to save, with `records` and `unsavable`
     restoration   puts them back, with `markers`, `marker_verdicts` and `edited_script`
 """

@@ -15,7 +15,7 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.state.attributes import edits
-from zrun.state.attributes.attributes import Attributes, AttributeSurvey
+from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.hook_check import HookCheck
@@ -25,6 +25,7 @@ from zrun.state.attributes.records import Serializer
 from zrun.state.attributes.restoration import Restoration
 from zrun.state.attributes.saver import AttributeSaver, SaveRule
 from zrun.state.attributes.summary import write_summary
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unsavable import Unsavable
 from zrun.watch.objects.digests import is_dense
 from zrun.watch.objects.shards import is_sharded
@@ -175,7 +176,7 @@ class AttributeState:
     def _write_summary(self) -> None:
         """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
         if current_rank().rank == 0:
-            write_summary(self._finder.find(self._saver.is_late), self._restoration)
+            write_summary(AttributeSurvey(self._finder, self._saver.is_late), self._restoration)
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:

@@ -1,23 +1,14 @@
-"""Finds the attributes in which a training under Trainer or Lightning may keep state, and fingerprints them.
+"""Decides in which attributes a training under Trainer or Lightning may keep state. survey.py applies these rules.
 
-A *fingerprint* is a small value that changes when the attribute does. Each object is one of these:
+Say that a callback counts tokens in `self.tokens`, and refers to the model as `self.model`. The callback is an *owner*,
+which is saved attribute by attribute. `tokens` may be state. `model` is left out because it is *known*, which means
+that another part of zrun saves it.
 
-    an owner   is saved attribute by attribute: the trainer, the callbacks, the collator, the data module, the model's
-               modules, and the objects that these hold, if they are the script's or consist of plain data
-    known      is saved by another part of zrun: the weights, the optimizers, the data sets and the loaders
-    stateful   is saved through its state_dict()
-    watched    cannot be saved, but its public values are fingerprinted, so that a change is reported
-
-Here the *script* is any code other than the frameworks', so it includes TRL. An attribute that only a framework's
-methods mention is left out, unless it holds tensors. An object is *late* if training has created it, so that a
-restarted script would lack it.
-
-`Attributes` has the rules and lasts for one training. Its `find` makes an `AttributeSurvey`, which applies them once.
+Here the *script* is any code other than the frameworks', so it includes TRL.
 """
 
 from argparse import Namespace
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from types import MethodType, SimpleNamespace
 from typing import Any, Final
@@ -28,19 +19,10 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from zrun.state.attributes.class_names import ClassNames, names_by_member, package_of
-from zrun.state.attributes.fingerprints import Fingerprinter, is_stateful, is_watched
+from zrun.state.attributes.fingerprints import is_stateful, is_watched
 from zrun.state.audit.exemptions import Exemptions, declared_transient
 from zrun.state.data.sampler_state import is_plain_data
-from zrun.state.data.walker import (
-    CONTAINERS,
-    Found,
-    Walker,
-    attributes_of,
-    is_generator,
-    is_pure_python,
-    items_of,
-    may_hold,
-)
+from zrun.state.data.walker import CONTAINERS, Found, Walker, attributes_of, is_generator, is_pure_python, may_hold
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import address
 from zrun.watch.process.own_modules import is_user_module
@@ -50,9 +32,6 @@ SELF: Final = "self"
 MAX_VALUES: Final = Walker.budget
 """An attribute with more values than this is taken for a history or a data set."""
 MAX_TENSORS: Final = 4096
-_PROBED_ITEMS: Final = 256
-_PROBED_INNER_ITEMS: Final = 8
-_PROBED_LEVELS: Final = 3
 
 
 def by_class(owners: Iterable[Any]) -> dict[str, Any]:
@@ -67,8 +46,10 @@ def by_class(owners: Iterable[Any]) -> dict[str, Any]:
 
 
 class Attributes:
-    """The attributes of `owners()`, without the `known` objects and `known_paths`, which other components save.
+    """The rules for one training.
 
+    `owners()` gives the top-level owners by name: the trainer, the callbacks, the collator, the data module and the
+    model's modules. `known` has the objects that are saved elsewhere, and `known_paths` names such attributes.
     With `knows_metrics`, another component also saves the states of the metrics inside the known models.
     `load_hooks` names the methods in which an owner restores itself from the framework's checkpoint.
     """
@@ -99,13 +80,13 @@ class Attributes:
         self.modules = {component for component in self._known.values() if isinstance(component, nn.Module)}
 
         self._addresses: set[int] | None = None
-        """The addresses of the known tensors, since the last `find`."""
+        """The addresses of the known tensors, by which `is_known` recognizes their views. It is filled on demand."""
         # These caches are not global: a class's methods may refer to the model, which must not outlive the training.
         self._classes: dict[type, ClassNames] = {}
         self._by_member = cache(names_by_member)  # a model's classes share most of their bases
 
         roots = [self.names(owner) for owner in owners().values()]
-        self._named = set[str]().union(*(root.script for root in roots))
+        self._script_names = set[str]().union(*(root.script for root in roots))
         """The names that the script's methods of the top-level owners mention."""
         self._packages = set[str]().union(*(root.packages for root in roots))
         """The packages, other than the frameworks, that define the top-level owners' classes and their bases."""
@@ -121,10 +102,9 @@ class Attributes:
             self._classes[kind] = ClassNames(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
 
-    def find(self, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> "AttributeSurvey":
-        """Look at the attributes as they are now. `is_late` says whether a restart would lack an object."""
+    def forget_addresses(self) -> None:
+        """Call before each survey, since the known tensors may have got other memory."""
         self._addresses = None
-        return AttributeSurvey(self, is_late)
 
     def of(self, path: str, owner: Any) -> dict[str, Any]:
         """Return the attributes of the owner at `path` that may be state."""
@@ -132,8 +112,8 @@ class Attributes:
         is_module = isinstance(owner, nn.Module)
         candidates = {}
         attributes = names.shared | attributes_of(owner)  # `shared` has the lists and dicts of the class itself
-        is_saved_elsewhere = self._knows_metrics and id(owner) in self._known
-        metric_states = _metric_states(owner) if is_module and not is_saved_elsewhere else ()
+        is_metric_known = self._knows_metrics and id(owner) in self._known
+        metric_states = metric_state_names(owner) if is_module and not is_metric_known else ()
 
         for key, value in attributes.items():
             if _is_own_method(owner, key, value):
@@ -143,10 +123,11 @@ class Attributes:
             elif is_module:
                 # Wrappers and engines put attributes of their own on any module, so the script must mention this one.
                 # On a stock module such as nn.Dropout, only a scalar counts, like a `p` that a callback changes.
-                is_mentioned = key in self._named or key in names.script
+                is_mentioned = key in self._script_names or key in names.script
                 is_script_module = bool(names.script)
                 may_be_state = is_mentioned and (is_script_module or type(value) in digests.SCALARS)
             else:
+                # An attribute that only a framework's methods mention is left to it, unless it holds tensors.
                 may_be_state = key not in names.framework or holds_tensors(value)
             if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
                 candidates[key] = value
@@ -163,10 +144,11 @@ class Attributes:
         return is_declared or self._exemptions.covers(path, type(owner))
 
     def is_script(self, kind: type) -> bool:
+        """Whether the script defines this class."""
         return package_of(kind) in self._packages or is_user_module(kind.__module__)
 
     def is_owner(self, value: Any) -> bool:
-        """Whether it is saved attribute by attribute."""
+        """Whether an object that an owner holds is an owner too."""
         kind = type(value)
         has_attributes = kind.__dictoffset__ or hasattr(kind, "__slots__")
         if not has_attributes or kind.__module__ == "builtins" or not may_hold(value):
@@ -210,93 +192,12 @@ class Attributes:
         return tensors
 
 
-class AttributeSurvey(Fingerprinter):
-    """One walk over the owners. `attributes` has what it found, by `owner.attribute`, each after its owner.
-
-    `Walker.walk` yields an entry for each value, beginning with the top-level owners, which have no `holder`. It then
-    calls two overrides: `items` for what to follow as `path[key]`, and `members` for what to follow as `path.name`. If
-    both return None, it does not enter the value.
-    """
-
-    _rules: Attributes
-
-    def __init__(self, rules: Attributes, is_late: Callable[[str, Any], bool]) -> None:
-        super().__init__(rules)
-        self.owners: dict[str, Found] = {}
-        self.attributes: dict[str, Found] = {}
-        self._is_late = is_late
-        for entry in self.walk(rules.owners().items()):
-            if entry.is_attribute:
-                self.attributes[entry.path] = entry
-
-    def state_of(self, entry: Found) -> tuple[type, type, Any]:
-        """Return what differs once an attribute has changed."""
-        return type(owner_of(entry)), type(entry.value), self.fingerprint(entry.value, entry.budget)
-
-    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
-        """Follow a container only if it may lead to an owner, and either whole or not at all."""
-        container = entry.value
-        if self._is_outside_module(entry):
-            return list(container.named_children()) or None
-        if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
-            return None
-        # The entry's `budget` is the number of values that the walk may still visit below it.
-        return items_of(container) if len(container) <= min(entry.budget, self.max_items) else []
-
-    def members(self, entry: Found) -> Mapping[str, Any] | None:
-        """Return the attributes to walk if `entry` is an owner, or None if it is saved whole or only watched.
-
-        For a `meter` of one of the script's classes, with an attribute `count`, the state is found under:
-
-            it has no state_dict(), or is late     callback.meter.count
-            it has one                             callback.meter, which is not entered
-            it has one, and is an item of a list   callback.meters[0].self and callback.meters[0].count
-        """
-        rules = self._rules
-        owner = entry.value
-        is_root = entry.holder is None
-
-        # A metric or a module of the user's own that is no part of a model, such as one that a callback holds.
-        is_extra_module = self._is_outside_module(entry) and (
-            _metric_states(owner) or is_user_module(type(owner).__module__)
-        )
-        if is_extra_module:
-            if self._is_late(entry.path, owner):
-                return None  # a restart would lack it, and cannot build a module from its attributes
-        elif not is_root and not rules.is_owner(owner):
-            # The walk ends here. If nothing saves the object, `zrun describe` lists it as seen only in part.
-            is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
-            if is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
-                self.opaque[entry.path] = owner
-            return None
-
-        if is_stateful(owner) and not self._is_built_from_attributes(entry):
-            if entry.is_attribute:
-                return None  # the holder's attribute is saved through this state_dict()
-            path = f"{entry.path}.{SELF}"
-            if not rules.is_exempt(path, owner):
-                self.attributes[path] = Found(path, owner, self.budget, holder=entry, key=SELF)
-
-        self.owners[entry.path] = entry
-        return rules.of(entry.path, owner)
-
-    def _is_built_from_attributes(self, entry: Found) -> bool:
-        """Whether a restart lacks this object of the script, so that there is nothing to load a state_dict() into."""
-        if entry.holder is None:
-            return False
-        return self._rules.is_script(type(entry.value)) and self._is_late(entry.path, entry.value)
-
-    def _is_outside_module(self, entry: Found) -> bool:
-        """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""
-        return entry.holder is not None and isinstance(entry.value, nn.Module) and not self._rules.is_known(entry.value)
-
-
 def _is_own_method(owner: Any, key: str, value: Any) -> bool:
     """Whether the attribute only repeats the class's method, as `forward` does once Lightning has redirected it."""
     return type(value) is MethodType and value.__self__ is owner and value.__func__ is getattr(type(owner), key, None)
 
 
-def _metric_states(module: nn.Module) -> tuple[str, ...]:
+def metric_state_names(module: nn.Module) -> tuple[str, ...]:
     """Return the attributes that a metric of torchmetrics declares as its state. Its state_dict() omits them."""
     attributes = vars(module)
     return (*attributes.get("_defaults", ()), "_update_count") if "_update_count" in attributes else ()
@@ -310,17 +211,3 @@ def owner_of(entry: Found) -> Any:
 
 def holds_tensors(value: Any) -> bool:
     return is_stateful(value) or isinstance(next(digests.leaves(value, 1), None), (torch.Tensor, nn.Module))
-
-
-def _may_hold_objects(container: Any) -> bool:
-    """Judge a long container by a sample, so that the rows of a data set are not walked."""
-    if len(container) <= _PROBED_ITEMS:
-        return True
-    probe = Walker()
-    values = [item for _, item in probe.sample(container, _PROBED_ITEMS)]
-    for _ in range(_PROBED_LEVELS):
-        if any(may_hold(member) and not isinstance(member, CONTAINERS) for member in values):
-            return True
-        containers = [member for member in values if isinstance(member, CONTAINERS)][:_PROBED_ITEMS]
-        values = [item for inner in containers for _, item in probe.sample(inner, _PROBED_INNER_ITEMS)]
-    return False

@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from zrun.state.attributes.attributes import Attributes, AttributeSurvey
+from zrun.state.attributes.attributes import Attributes
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data.walker import Found
 from zrun.watch.guard import Guard
 
@@ -31,12 +32,12 @@ class LoadedAttributes:
         before = None
         with guard:
             finder = find()
-            before = _fingerprints(finder.find())
+            before = _fingerprints(AttributeSurvey(finder))
 
         yield
         if before is not None:
             with guard:
-                self._after_load = _fingerprints(finder.find())
+                self._after_load = _fingerprints(AttributeSurvey(finder))
                 self.paths |= {path for path, state in self._after_load.items() if state != before.get(path)}
 
     def is_derived(self, entry: Found, fingerprint: Any) -> bool:

@@ -17,8 +17,9 @@ from torch import nn
 
 from zrun.state.attributes import clocks
 from zrun.state.attributes.attribute_values import CLOCK, DEFAULTDICT, OBJECT, SEQUENCES
-from zrun.state.attributes.attributes import AttributeSurvey, owner_of
+from zrun.state.attributes.attributes import owner_of
 from zrun.state.attributes.clocks import Clocks
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data.walker import Found, attributes_of
 from zrun.watch.objects.digests import SCALARS
 

@@ -22,18 +22,11 @@ from torch import nn
 from zrun.core.errors import CheckpointError, message_of
 from zrun.restart.models.byte_view import dtype_name
 from zrun.state.attributes.attribute_values import is_object
-from zrun.state.attributes.attributes import (
-    MAX_TENSORS,
-    MAX_VALUES,
-    SELF,
-    Attributes,
-    AttributeSurvey,
-    holds_tensors,
-    owner_of,
-)
+from zrun.state.attributes.attributes import MAX_TENSORS, MAX_VALUES, SELF, Attributes, holds_tensors, owner_of
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.packing import Packer
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data import generators
 from zrun.state.data.walker import CONTAINERS, Found, is_generator
 from zrun.state.tensors import placement

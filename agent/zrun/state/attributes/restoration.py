@@ -28,6 +28,7 @@ from zrun.state.attributes.marker_verdicts import MarkerVerdicts
 from zrun.state.attributes.markers import Verdict
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.attributes.records import TOO_LONG, has_objects, is_plain, read_old_devices, split_path
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unpacking import Unpacker
 from zrun.state.attributes.unsavable import HINT
 from zrun.state.data import generators
@@ -85,7 +86,7 @@ class Restoration:
     def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
         """Restore what can be, and return those paths. `set_up` has the paths that this process has set by itself."""
         # The objects that this restore has built are listed attribute by attribute, as they were saved.
-        survey = self._finder.find(lambda path, _: path in self.built)
+        survey = AttributeSurvey(self._finder, lambda path, _: path in self.built)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
         self._unpacker = Unpacker(self._finder, self._owners, self._fill)
         self.restored = set()

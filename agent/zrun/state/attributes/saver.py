@@ -18,9 +18,10 @@ import torch
 from torch import nn
 
 from zrun.core.errors import CheckpointError
-from zrun.state.attributes.attributes import Attributes, AttributeSurvey, owner_of
+from zrun.state.attributes.attributes import Attributes, owner_of
 from zrun.state.attributes.loaded_attributes import LoadedAttributes
 from zrun.state.attributes.records import Serializer, saves_state_dict, values_in
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unsavable import Unsavable
 from zrun.state.data.walker import CONTAINERS, Found, is_generator
 from zrun.watch.objects.shards import address
@@ -62,7 +63,7 @@ class AttributeSaver:
         `by_hook` says that start hooks have set them. `built_by_restore` has the paths of the objects that a resume has
         rebuilt from their records. They exist already, but remain late: the next restart will lack them again.
         """
-        survey = self._finder.find(is_late=lambda path, _: path in built_by_restore)
+        survey = AttributeSurvey(self._finder, is_late=lambda path, _: path in built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
             if path not in built_by_restore:
                 self._set_up_objects[path] = type(entry.value)
@@ -139,7 +140,7 @@ class AttributeSaver:
         """
         records: dict[str, Any] = {}
         addresses_in_state_dicts: set[int] = set()
-        survey = self._finder.find(self.is_late)
+        survey = AttributeSurvey(self._finder, self.is_late)
 
         for path, entry in survey.attributes.items():
             if path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry):

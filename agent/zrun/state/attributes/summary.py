@@ -4,8 +4,9 @@ from typing import Any
 
 import torch
 
-from zrun.state.attributes.attributes import MAX_VALUES, AttributeSurvey
+from zrun.state.attributes.attributes import MAX_VALUES
 from zrun.state.attributes.restoration import Restoration
+from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.audit import attribute_record
 from zrun.state.data.walker import CONTAINERS
 

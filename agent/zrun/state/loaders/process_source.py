@@ -3,7 +3,7 @@
 During training, zrun takes a *mark* now and then: the state_dict() and the random generators just before one batch.
 With a mark at batch 500, a resume at batch 520 loads that mark, and reads only 20 batches again. This is a *seek*.
 
-A mark has one *part* for each process that has state. This module covers the case in which that is the rank alone.
+A mark has one *part* for each process that calls state_dict(). In this module, only the rank's own does.
 """
 
 from collections.abc import Callable, Iterator

@@ -13,11 +13,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
+from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
+
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.resize import arithmetic, dealing, rotation
 from zrun.state.resize.arithmetic import Batching, SamplePosition
-from zrun.state.resize.schedules import Lead, Schedule, find_schedules
+from zrun.state.resize.schedules import LambdaSchedule, Lead, Schedule
+from zrun.state.resize.stepped_schedule import SteppedSchedule
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -76,7 +79,7 @@ class Resizer:
 
     def note_schedulers(self, schedulers: Iterable[Any]) -> None:
         with self._guard:
-            self._schedules = find_schedules(schedulers)
+            self._schedules = _find_schedules(schedulers)
 
     def plan(self, batching: Batching, limit: int | None) -> SamplePosition:
         """Return the position at which the training continues. `limit` is the script's `max_steps`, if it has one."""
@@ -201,3 +204,16 @@ class Resizer:
         if self._rotation is not None:
             self._rotation.remove()
             self._rotation = None
+
+
+def _find_schedules(schedulers: Iterable[Any]) -> list[Schedule]:
+    """Return a Schedule for each scheduler that goes by a count of steps. Call before their state is loaded."""
+    schedules: list[Schedule] = []
+    for outer in schedulers:
+        scheduler = getattr(outer, "scheduler", outer)  # Accelerate's wrapper
+        has_count = hasattr(scheduler, "last_epoch") or hasattr(scheduler, "last_batch_iteration")
+        if isinstance(scheduler, LambdaLR) and type(scheduler).get_lr is LambdaLR.get_lr:
+            schedules.append(LambdaSchedule(scheduler))
+        elif has_count and hasattr(scheduler, "optimizer") and not isinstance(scheduler, ReduceLROnPlateau):
+            schedules.append(SteppedSchedule(scheduler))
+    return schedules

@@ -1,22 +1,13 @@
-"""Connects a Session to the script's own DataLoader.
+"""Connects a Session to the script's own DataLoader, and returns that loader to its saved position in a resume.
 
-The position is an epoch and a batch within it. To resume, the sampler and the generators are reset to their state at
-the start of that epoch, which reproduces its order, and the consumed batches are skipped.
-
-A *pass* reads one epoch. An IndexedPass skips batches by their indices, and a StreamPass has to seek or read up to
-them. A batch's *ordinal* is its number in the whole training, from 1. A *quarantined* batch is one that the job skips
-because it has caused faults. The Resizer moves the position if the global batch has changed since the save.
+The position is an epoch and a batch within it. To resume at batch 30 of epoch 2, the sampler and the generators are
+reset to their state at the start of epoch 2, which reproduces its order, and 30 batches are skipped.
 
 The Session calls `attach`, `note_plan` and, after the restore, `seek`. For each epoch it then calls `begin_epoch`,
-`upcoming` and `read` per step, and `end_epoch`. A save takes `cursor` and `sampler_state`. The base class, Feeder,
-documents these calls.
-
-zrun normally seeds the global generators for each epoch. With the setting `rng: stream`, which is unrelated to streamed
-data, the script's random numbers run on undisturbed instead.
+`upcoming` and `read` per step, and `end_epoch`. A save takes `cursor` and `sampler_state`.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from functools import partial
 from typing import Any, NamedTuple
@@ -29,23 +20,23 @@ from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.formats.batches.records import StreamBatch
 from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
-from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.data import passes
-from zrun.state.data.order_state import OrderState
 from zrun.state.data.passes import EpochPlan, IndexedPass
-from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.state.data.seeding import GlobalSeeds
 from zrun.state.data.shares import Share
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.first_batches import OTHER_ORDER
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
+from zrun.state.session.epoch_seeding import EpochSeeding
+from zrun.state.session.epoch_shuffle import EpochShuffle
 from zrun.state.session.feeder import Feeder
 from zrun.state.session.script_loader import ScriptLoader, check_split
 from zrun.state.session.stream_pass import StreamPass
 from zrun.watch.objects.digests import sampled_digest
-from zrun.watch.objects.global_states import GlobalStates, current_states, preserve_states
+from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.objects.indices import describe_indices
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
@@ -62,8 +53,8 @@ class _NextBatch(NamedTuple):
 class DataLoaderFeeder(Feeder):
     """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It also saves the position.
 
-    Between epochs it has no `_pass`. The first `read` of an epoch records the epoch's `_origin`, or returns to a saved
-    one, and opens a pass. `end_epoch` drops it. A checkpoint therefore holds the origin only inside an epoch.
+    The first `read` of an epoch opens a *pass*, which reads that epoch, and `end_epoch` drops it. If the loader
+    `is_indexed`, its pass can skip batches by their indices. Any other loader is a stream, and must seek or read.
     """
 
     kind = "dataloader"
@@ -77,9 +68,8 @@ class DataLoaderFeeder(Feeder):
         """The object that a save asks for `cursor` and `sampler_state`."""
         self.dataset: Any = self._data.dataset
         self.sampler = self._data.sampler
-        *wrappers, inner = self._data.wrapper_chain
-        self._order = OrderState(inner, self.sampler, wrappers)
-        """Saves and loads what decides the order: the sampler's attributes and generators."""
+        self._shuffle = EpochShuffle(self._data)
+        self._seeding = EpochSeeding(context)
         self._length = passes.length_of(loader)
 
         self.epoch = self.batch_index = 0
@@ -88,26 +78,20 @@ class DataLoaderFeeder(Feeder):
         self._ordinal = 0
         """How many batches have been read or skipped, over all epochs."""
         self._quarantined: frozenset[str] = frozenset()
+        """The ids of the batches that the job skips, because they have caused faults."""
         self._inherited: list[str] = []
         """The batches that were quarantined by another job, from whose checkpoint this job has started."""
         self._pass: IndexedPass | StreamPass | None = None
-        self._origin: dict[str, Any] = {}
-        """The generators and the OrderState at the start of the epoch."""
-        self._saved: dict[str, Any] = {}
-        """Restored state that the next pass continues from."""
         self._expected: _NextBatch | None = None
-        """Set in a resumed epoch, until the pass has come to that batch."""
-        self._script_rng: GlobalStates | None = None
-        """With `rng: stream`, the states to which `_preserving_script_rng` returns the generators after a read."""
+        """The batch that was next at the save. It is set in a resumed epoch, until the pass has come to it."""
         self._has_compared_ranks = False
 
         self._resizer = Resizer(context)
+        """Moves the position if the global batch has changed since the save."""
         self._limit: int | None = None
         """The limit that the script has passed to `steps()`, if any."""
         self._planned_steps: int | None = None
         """The length of the whole training, if it is known."""
-        self._seeds = GlobalSeeds(0, 0, 0)
-        """Represents the script's own seeding. Each epoch's seeds are derived from it."""
         self.recent_epochs: list[int] = []
         """The values that the dataset may have from set_epoch(), which the audit ignores."""
 
@@ -126,7 +110,7 @@ class DataLoaderFeeder(Feeder):
         """
         self._epochs_end_together = self._data.is_indexed or epoch_loop
         """All ranks end an epoch at the same step."""
-        self._seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
+        self._seeding.note_script_seeds()
         self._replica = replica
         self._ranks = Consensus(rank, world_size)
         # With Accelerate's dispatcher, rank 0 reads for all. Only then do ranks depend on each other's seek.
@@ -138,17 +122,26 @@ class DataLoaderFeeder(Feeder):
         if not self._data.is_indexed:
             self._layout += [getattr(self._data.base, name, None) for name in ("num_workers", "batch_size")]
 
+        self._compare_loaders()
+        self._report_unsaved_state()
+        # The 1 is the accumulation: a Session's step takes one batch.
+        self._batching = dealing.describe(self._data.loader, replica.size, 1, self.length)
+        return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
+
+    def _compare_loaders(self) -> None:
+        """Check the ranks' lengths, adopt rank 0's name for the data, and note whether all have the same seeds."""
         name = self._data.fingerprint()
-        seeds = sampled_digest([torch.initial_seed(), self._order.state_dict()["generators"]])
+        seeds = sampled_digest([torch.initial_seed(), self._shuffle.order_state.state_dict()["generators"]])
         names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
         if len(set(lengths)) > 1 and self._data.is_indexed:
             raise UsageError(
                 f"the DataLoader has different lengths on different ranks: {sorted(set(lengths), key=str)}",
                 "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
             )
-        self._fingerprint = names[0]
-        self._seeded_equally = len(set(all_seeds)) == 1
+        self._fingerprint: str = names[0]
+        self._shuffle.is_seeded_equally = len(set(all_seeds)) == 1
 
+    def _report_unsaved_state(self) -> None:
         if self._data.overrides_iter:
             self._report_inexact_resume(
                 f"{type(self._data.base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader"
@@ -157,14 +150,11 @@ class DataLoaderFeeder(Feeder):
             self._report_inexact_resume(
                 "persistent workers carry a stream's state across epochs", "set persistent_workers=False"
             )
-        # The 1 is the accumulation: a Session's step takes one batch.
-        self._batching = dealing.describe(self._data.loader, replica.size, 1, self.length)
-        return {"data": self._fingerprint, "order": self.kind, "batching": asdict(self._batching)}
 
     def _report_inexact_resume(self, message: str, hint: str) -> None:
         self._context.report_risk(Risk.INEXACT_RESUME, message, hint)
 
-    # Saving and restoring
+    # Saving
 
     def components(self) -> dict[str, Any]:
         """The objects to audit for unsaved state."""
@@ -187,19 +177,18 @@ class DataLoaderFeeder(Feeder):
             "streams"   the state with which a stream can seek
         """
         resizer_record = self._resizer.record(self.epoch, self.batch_index)
-        rank_state = {"rank": {"cursor": self.cursor(), "seeds": list(self._seeds), "samples": resizer_record}}
+        rank_state = {
+            "rank": {"cursor": self.cursor(), "seeds": list(self._seeding.script_seeds), "samples": resizer_record}
+        }
         if self._pass is not None:  # inside an epoch
-            order = self._order.state_dict() if self._data.is_indexed else None
-            return rank_state | {"order": order, "origin": self._origin, **self._pass.state_dict()}
-        if self._saved:  # nothing has been read since the restore
-            return rank_state | self._saved
+            order = self._shuffle.order_state.state_dict() if self._data.is_indexed else None
+            return rank_state | {"order": order, "origin": self._shuffle.origin, **self._pass.state_dict()}
+        if self._shuffle.saved:  # nothing has been read since the restore
+            return rank_state | self._shuffle.saved
         return rank_state | {
-            "order": self._order.state_dict(),
+            "order": self._shuffle.order_state.state_dict(),
             "streams": self._streams.state_dict(unread=0, batches=0),
         }
-
-    def load_sampler_state(self, state: dict[str, Any]) -> None:
-        self._saved = state
 
     def cursor(self) -> DataCursor:
         return {
@@ -216,10 +205,15 @@ class DataLoaderFeeder(Feeder):
         """Return a function that gives the present cursor, even after further reads."""
         return self.cursor().copy
 
+    # Restoring
+
     def note_plan(self, schedulers: Iterable[Any], limit: int | None, planned_steps: int | None) -> None:
         self._resizer.note_schedulers(schedulers)
         self._limit = limit
         self._planned_steps = planned_steps
+
+    def load_sampler_state(self, state: dict[str, Any]) -> None:
+        self._shuffle.saved = state
 
     def seek(self, progress: Progress | None) -> None:
         """Move to the restored position, or to the beginning if `progress` is None."""
@@ -228,8 +222,9 @@ class DataLoaderFeeder(Feeder):
             self._begin_resizer()
             return
 
-        rank_state = self._saved.pop("rank", None)
-        cursor = progress.cursor  # rank 0's
+        # With the same ranks as at the save, each continues from its own cursor. Otherwise all take rank 0's.
+        rank_state = self._shuffle.saved.pop("rank", None)
+        cursor = progress.cursor
         if rank_state is not None and self._has_same_ranks(rank_state["cursor"]["dataloader"]["layout"]):
             cursor = rank_state["cursor"]
         self.skipped = list(progress.quarantined)
@@ -238,10 +233,7 @@ class DataLoaderFeeder(Feeder):
 
         saved_loader = cursor.get("dataloader")
         if saved_loader is None or saved_loader["fingerprint"] != self._fingerprint:
-            self._saved = {}
-            if progress.step and self._ranks.rank == 0:
-                self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
-            self._begin_resizer()
+            self._start_epoch_over(progress.step)
             return
 
         self.batch_index = cursor["batch_index"]
@@ -252,9 +244,16 @@ class DataLoaderFeeder(Feeder):
             self._follow_resize()
         elif saved_loader["layout"] != self._layout:
             self._rescale(saved_loader["length"])
-        elif rank_state is not None:
-            self._seeds = GlobalSeeds(*rank_state["seeds"])
+        elif rank_state is not None:  # the ordinary resume, in which nothing has changed
+            self._seeding.script_seeds = GlobalSeeds(*rank_state["seeds"])
         self._restore_loader()
+
+    def _start_epoch_over(self, step: int) -> None:
+        """Drop the saved order, because the checkpoint was saved with other data, or without a DataLoader."""
+        self._shuffle.saved = {}
+        if step and self._ranks.rank == 0:
+            self._context.warn(f"the checkpoint has no position in this data, so epoch {self.epoch} starts over")
+        self._begin_resizer()
 
     def _load_quarantine(self, cursor: DataCursor) -> None:
         """Combine this job's quarantined batches with those of any other job whose checkpoint it has started from."""
@@ -278,37 +277,26 @@ class DataLoaderFeeder(Feeder):
         if self._data.is_indexed and self.epoch and self._data.base.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._data.loader)
-        if self._saved:
-            self._order.load_state_dict(_order_at_epoch_start(self._saved))
-            self._streams.load_state_dict(self._saved.get("streams"))
-        if not self.batch_index:
-            self._saved = {}
+        if self._shuffle.saved:
+            self._shuffle.load_epoch_start()
+            self._streams.load_state_dict(self._shuffle.saved.get("streams"))
+        if not self.batch_index:  # the epoch has not begun, so its pass opens like that of any new epoch
+            self._shuffle.saved = {}
 
     def _follow_resize(self) -> None:
-        """Continue at the batch that the Resizer has computed for the new global batch.
-
-        If the samples keep their order, the epoch's origin is still needed to draw that order again. The rest of the
-        saved state refers to batches of the old size.
-        """
+        """Continue at the batch that the Resizer has computed for the new global batch."""
         self.batch_index = self._resizer.position.batches
-        saved = self._saved
-        if self._resizer.keeps_order and "origin" in saved:
-            self._saved = {"origin": saved["origin"], "order": saved["order"]}
+        if self._resizer.keeps_order and self._shuffle.resumes_inside_epoch:
+            self._shuffle.keep_only_order()
         else:
-            self._keep_shared_state()
-
-    def _keep_shared_state(self) -> None:
-        """Keep only what is equal on all ranks, because the saved state may be another rank's."""
-        saved = self._saved
-        self._saved = {}
-        if saved:
-            order = _order_at_epoch_start(saved)
-            generators = order["generators"] if self._seeded_equally else []
-            self._saved = {"order": order | {"attributes": {}, "generators": generators}}
+            self._shuffle.keep_only_shared_state()
 
     def _rescale(self, saved_length: int | None) -> None:
-        """Without a position in samples, continue at the same fraction of the epoch, rounded down."""
-        self._keep_shared_state()
+        """Estimate the position, because the layout has changed and the Resizer has computed none.
+
+        An indexed loader keeps its fraction of the epoch, so batch 30 of 100 becomes 15 of 50. A stream starts over.
+        """
+        self._shuffle.keep_only_shared_state()
         others_may_be_inside_epoch = self._ordinal > 0 and not self._epochs_end_together
         if self.batch_index or others_may_be_inside_epoch:
             if saved_length and self._data.is_indexed:
@@ -321,15 +309,12 @@ class DataLoaderFeeder(Feeder):
                 "use a zrun.worker.Loader, whose batches do not depend on the number of ranks",
             )
 
-    # Reading
+    # Beginning and ending an epoch
 
     def begin_epoch(self, number: int) -> None:
         if hasattr(self.dataset, "set_epoch"):
             self.recent_epochs = [*self.recent_epochs[-1:], number]
-        if self._context.settings.rng != "stream":
-            # A negative step number gives the epoch a seed that no step has.
-            rng.seed_step(self._seeds.torch, 0, -2 - self.epoch)  # for accelerators
-            self._seeds.derive(self.epoch, 0).apply()
+        self._seeding.seed_epoch(self.epoch)
 
     def completed_epochs(self) -> int:
         return self.epoch if self._epochs_end_together else min(self._ranks.numbers(self.epoch))
@@ -353,8 +338,27 @@ class DataLoaderFeeder(Feeder):
         if not self.has_next(self.epoch):
             self.end_epoch(self.epoch, step)
 
+    def end_epoch(self, epoch: int, step: int) -> None:
+        self._skip_quarantined(step + 1)
+        self.close()
+        self._streams.end_pass()
+        self.epoch = epoch + 1
+        self.batch_index = 0
+        self._pass = None
+        self._shuffle.saved = {}
+
+    def close(self) -> None:
+        self._resizer.close()  # a resize may have rotated the order of the samples, but only for this epoch
+        if self._pass is not None:
+            self._pass.close()
+
+    # Reading a batch
+
     def _batch_id(self, position: int) -> BatchId:
-        """Return the id of the batch at `position` in this epoch, counted from 0."""
+        """Return the id of the batch at `position` in this epoch, counted from 0.
+
+        The id has the batch's *ordinal*, which is its number in the whole training, counted from 1.
+        """
         digest = batch_digest(
             self._fingerprint, self._context.settings.seed, [self._replica.size, self.epoch, position]
         )
@@ -369,12 +373,12 @@ class DataLoaderFeeder(Feeder):
 
     def read(self, step: int) -> Share | None:
         """Return the next batch, or None if the rest of a resumed epoch is quarantined."""
-        with self._preserving_script_rng():
+        with self._seeding.preserving_script_rng():
             self._pass = self._pass or self._open_pass()
             try:
                 batch = self._pass.read()
             finally:
-                indices = getattr(self._pass, "current", None)
+                indices = getattr(self._pass, "current", None)  # a stream has no indices
                 self._record_samples(step, indices)
 
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
@@ -414,6 +418,14 @@ class DataLoaderFeeder(Feeder):
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
         return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
 
+    def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
+        """Check once that the sampler splits the data by data-parallel rank. Collective."""
+        self._has_compared_ranks = True
+        if self._data.is_indexed:
+            # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
+            _, indices_digest = current.state_dict()["next"] or (None, None)
+            check_split(self._context, self._ranks, self._replica, indices_digest, batch)
+
     def _advance(self) -> None:
         self._ordinal += 1
         self.batch_index += 1
@@ -428,47 +440,26 @@ class DataLoaderFeeder(Feeder):
 
     def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
         assert self._pass is not None
-        with self._preserving_script_rng():
+        with self._seeding.preserving_script_rng():
             return self._pass.has_next()
 
-    def end_epoch(self, epoch: int, step: int) -> None:
-        self._skip_quarantined(step + 1)
-        self.close()
-        self._streams.end_pass()
-        self.epoch = epoch + 1
-        self.batch_index = 0
-        self._pass = None
-        self._saved = {}
-
-    def close(self) -> None:
-        self._resizer.close()  # a rotated order lasts for one epoch
-        if self._pass is not None:
-            self._pass.close()
-
-    @contextmanager
-    def _preserving_script_rng(self) -> Iterator[None]:
-        """With `rng: stream`, keep the seeding of reads from affecting the script's random numbers."""
-        self._script_rng = current_states() if self._context.settings.rng == "stream" else None
-        yield
-        if self._script_rng is not None:
-            self._script_rng.apply()
+    # Opening a pass
 
     def _open_pass(self) -> IndexedPass | StreamPass:
-        """Begin the pass of this epoch, from the saved origin if the epoch is resumed."""
-        saved = self._saved
-        self._saved = {}
+        """Begin the pass of this epoch, with the saved order if the epoch is resumed."""
+        resumed = self._shuffle.resumes_inside_epoch
+        saved = self._shuffle.saved
+        self._shuffle.saved = {}
         # This is a flag of torchdata's StatefulDataLoader.
         if vars(self._data.base).get("_initial_iter_for_state_dict"):
             self._data.base.load_state_dict({})  # discards the iterator that an early state_dict() has created
 
-        resumed = "origin" in saved
         if resumed:
-            self._origin = saved["origin"]
-            self._return_to_origin()
-            plan = self._plan_epoch(on_order=partial(self._restore_sampler, saved))
+            self._shuffle.resume_epoch(saved)
+            plan = self._plan_epoch(on_order=partial(self._shuffle.restore_sampler, saved))
         else:
-            self._origin = {"order": self._order.state_dict(), "rng": rng.capture(devices=False)}
-            plan = self._plan_epoch(on_order=self._keep_shuffle_draws)
+            self._shuffle.record_origin()
+            plan = self._plan_epoch(on_order=self._seeding.keep_shuffle_draws)
         self._expected = _NextBatch(*saved["next"]) if saved.get("next") else None
         if self._data.is_indexed:
             return IndexedPass(self._data.loader, plan)
@@ -479,41 +470,24 @@ class DataLoaderFeeder(Feeder):
             return stream
         # If the stream's order has changed, the pass may give up reading up to the saved batch. That is not allowed in
         # a loop over epochs, where each batch left unread would add a step to the training.
-        stream.resume(saved, self._return_to_origin, may_give_up=not self._epochs_end_together)
-        if self._streams.has_reported_risk:
+        stream.resume(saved, self._shuffle.return_to_origin, may_give_up=not self._epochs_end_together)
+        if self._streams.has_reported_risk:  # a second report, of a different batch, would add nothing
             self._expected = None
         return stream
-
-    def _return_to_origin(self) -> None:
-        self._order.load_state_dict(self._origin["order"])
-        rng.apply(self._origin["rng"])
 
     def _plan_epoch(self, on_order: Callable[[bool], None]) -> EpochPlan:
         """Tell a new pass where it starts, which positions it skips, and how it is seeded.
 
         The pass calls `on_order` before its first read, with whether it has drawn the epoch's whole order.
         """
+        # A quarantined id's ordinal gives a position. That is skipped only if the batch there matches the id.
         first_ordinal = self._batch_id(0).ordinal
         positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
         quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))
 
-        # `sample_seed` and `derive` hash a seed with two numbers. The constants only keep seeds for different purposes
-        # apart: -1 is no epoch's number, and `begin_epoch` derives its seeds with 0.
-        replica_seed = sample_seed(self._context.settings.seed, -1, self._replica.rank)
-        seed_of_position = partial(sample_seed, replica_seed, self.epoch)
-        order_seeds = current_seeds().derive(self.epoch, 1)
+        seed_of_position = self._seeding.read_seeds(self.epoch, self._replica.rank)
+        order_seeds = self._seeding.order_seeds(self.epoch)
         return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_position)
-
-    def _restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
-        """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
-        if has_whole_order:
-            # The counters of the loader's wrappers, such as Fabric's epoch number, are left as they are.
-            self._order.load_state_dict(saved["order"] | {"counters": []})
-
-    def _keep_shuffle_draws(self, _has_whole_order: bool) -> None:
-        """Let the shuffle of a new epoch consume the script's random numbers, as it does without zrun."""
-        if self._script_rng is not None:
-            self._script_rng = current_states()
 
     def _on_position(self, position: int, content: Any) -> None:
         """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
@@ -523,17 +497,3 @@ class DataLoaderFeeder(Feeder):
         expected = self._expected
         if expected is not None and expected.position == position and expected.digest == sampled_digest(content):
             self._expected = None
-
-    def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
-        """Check once that the sampler splits the data by data-parallel rank. Collective."""
-        self._has_compared_ranks = True
-        if self._data.is_indexed:
-            # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
-            _, indices_digest = current.state_dict()["next"] or (None, None)
-            check_split(self._context, self._ranks, self._replica, indices_digest, batch)
-
-
-def _order_at_epoch_start(saved: dict[str, Any]) -> Any:
-    if "origin" in saved:
-        return saved["origin"]["order"]
-    return saved["order"]  # it was saved between two epochs

@@ -9,8 +9,6 @@ A rank reaches its agent in three ways:
     heartbeat   shared memory with its current step, phase and flags, which also brings the agent's requests
     notes       a file of events, such as warnings and error reports
     spools      its stdout and stderr, with *markers* that tell the log which step and batch the next lines are from
-
-A feature keeps its own state for the rank in a *part*: `rank.part(StepData)` is the rank's one StepData.
 """
 
 import contextlib
@@ -48,7 +46,10 @@ _Part = TypeVar("_Part")
 
 @dataclass
 class RankContext:
-    """The state of this rank. `heartbeat` and `notes` are None without an agent and in a forked child."""
+    """The state of this rank. `heartbeat` and `notes` are None without an agent and in a forked child.
+
+    Many fields are not used in this file. They are here so that one feature can set them and another can read them.
+    """
 
     rank: int
     world_size: int
@@ -71,8 +72,8 @@ class RankContext:
 
     # Callbacks
     pollers: list[Callable[[bool], None]] = field(default_factory=list)
-    """Periodic checks. Their argument `at_boundary` is False when the watcher thread calls them, every 50 ms. It is
-    True at the end of each phase, and at the end of a step if they are due. That goes by this rank's clock."""
+    """Periodic checks. The training thread calls them with True at the end of each phase, and of a step if they are
+    due by this rank's clock. zrun's *watcher* thread calls them with False, every 50 ms."""
     step_pollers: list[Callable[[bool], None]] = field(default_factory=list)
     """Like `pollers`, for the few that need the end of every step."""
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
@@ -126,20 +127,43 @@ class RankContext:
     training: TrainingProgress | None = None
     """The rank's Training, once there is one, for the modules below steps/. All others call `training_of`."""
 
-    _shown: BatchId | None = None
+    _shown_batch: BatchId | None = None
     """The batch that `show_batch` has last put into the heartbeat."""
-    _shown_name: str = ""
-    _marked: tuple[int, str] = (0, "")
+    _shown_batch_name: str = ""
+    _last_marker: tuple[int, str] = (0, "")
     """The step and the batch of the last marker in the output."""
     _risks: set[tuple[str, str]] = field(default_factory=set)
     _parts: dict[object, Any] = field(default_factory=dict)
 
     def part(self, create: "Callable[[RankContext], _Part]") -> _Part:
-        """Return this rank's one instance of a class, which is created with the context at its first use."""
+        """Return this rank's one instance of a class, which is created with the context at its first use.
+
+        This is where a feature keeps its own state for the rank, as in `rank.part(StepData)`.
+        """
         if create not in self._parts:
             self._parts[create] = create(self)
         part: _Part = self._parts[create]
         return part
+
+    def forget(self) -> None:
+        """Detach a forked child from the rank."""
+        self.child = True
+        self.heartbeat = None
+        if self.notes is not None:
+            self.notes.forget()
+        self.notes = None
+        self.spools = {}
+        self.stderr_spool = None
+        self.trace = self.faults = self.first_steps = self.device_steps = None
+        self.batch_record = None
+        self.pollers.clear()
+        self.step_pollers.clear()
+        self.step_listeners.clear()
+
+    # Events and messages
+    #
+    # The console shows both the ranks' output and their events. So that no message appears twice, the text of an event
+    # is written only to the rank's log.
 
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
         """Write an event for the agent, if there is one."""
@@ -150,6 +174,10 @@ class RankContext:
         """Send a warning to the agent and add it to the log. Never raises."""
         self.note(RankEventKind.WARNING, message=message)
         self.print_warning(message)
+
+    def print_warning(self, message: str) -> None:
+        """Add a warning to the log, but send no event. The agent must learn of the matter in another way."""
+        self._append_to_log(f"warning: {message}")
 
     def say(self, message: str) -> None:
         """Print a message of zrun among the script's output. Never raises.
@@ -165,7 +193,7 @@ class RankContext:
             sys.stderr.flush()
         with contextlib.suppress(OSError):
             os.write(
-                2, encode_mark(*self._marked, time.time()) + f"zrun: {message}\n".encode(errors="backslashreplace")
+                2, encode_mark(*self._last_marker, time.time()) + f"zrun: {message}\n".encode(errors="backslashreplace")
             )
 
     def report_change(self, message: str) -> None:
@@ -175,20 +203,18 @@ class RankContext:
         else:
             self.warn(message)  # the console may show no output of this rank
 
-    def print_warning(self, message: str) -> None:
-        """Print a warning about something that the agent learns from another event."""
-        self._log(f"warning: {message}")
-
     def say_in_log(self, message: str) -> None:
         """Like `say`, for something that the job's state also tells. It stays out of the command's own stderr."""
-        self._log(message, encode_mark(*self._marked, time.time()).decode())
+        self._append_to_log(message, encode_mark(*self._last_marker, time.time()).decode())
 
-    def _log(self, message: str, mark: str = "") -> None:
+    def _append_to_log(self, message: str, mark: str = "") -> None:
         if self.stderr_spool is None:
             _print(message)
             return
         with contextlib.suppress(OSError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
             spool.write(f"{mark}zrun: {message}\n".encode(errors="backslashreplace"))
+
+    # Risks to an exact resume
 
     def report_risk(self, code: str, what: str, hint: str) -> None:
         """Report, once, a reason why a resumed job may differ from an uninterrupted one.
@@ -217,6 +243,8 @@ class RankContext:
     def has_risk(self, code: str) -> bool:
         return any(reported == code for reported, _ in self._risks)
 
+    # The heartbeat's flags, phase and progress
+
     def has_flag(self, flag: Flag) -> bool:
         return self.heartbeat is not None and self.heartbeat.has_flag(flag)
 
@@ -241,6 +269,14 @@ class RankContext:
         if self.heartbeat is not None:
             self.heartbeat.progressed()
 
+    def beat(self) -> None:
+        """Show that the process is alive. Unlike `progressed`, this does not say that its work has advanced."""
+        if self.heartbeat is not None:
+            self.heartbeat.beat()
+
+    def stop_request(self) -> StopRequest | None:
+        return self.heartbeat.stop_request() if self.heartbeat is not None else None
+
     @contextlib.contextmanager
     def own_work(self) -> Iterator[None]:
         """Count the block's duration as zrun's overhead, and not as the script's time."""
@@ -250,10 +286,19 @@ class RankContext:
         if time_account is not None:
             time_account.charge(Part.ZRUN, mark)
 
-    def beat(self) -> None:
-        """Show that the process is alive. Unlike `progressed`, this does not say that its work has advanced."""
+    # The current step and batch
+    #
+    # Both are published twice: in the heartbeat, and by a marker in the output. The two may differ for a moment:
+    #
+    #     call               heartbeat   output belongs to   ahead
+    #     announce_step(8)   step 8      step 7              True
+    #     begin_step(8)      step 8      step 8              False
+
+    def announce_step(self, step: int) -> None:
+        """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
         if self.heartbeat is not None:
-            self.heartbeat.beat()
+            self.ahead = True
+            self.heartbeat.begin_step(step, None)
 
     def begin_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Publish the start of `step`. `at` is the Unix time for the step marker in the output."""
@@ -264,21 +309,15 @@ class RankContext:
         self.mark_step(step, batch, at)
 
     def show_batch(self, batch: BatchId | None) -> None:
-        """Attribute the following output and failures to a batch that was observed, or to none."""
-        if batch != self._shown and self.heartbeat is not None:
-            self._shown = batch
-            self._shown_name = "" if batch is None else str(batch)
+        """Attribute the following output and failures to a batch that the script has read, or to none."""
+        if batch != self._shown_batch and self.heartbeat is not None:
+            self._shown_batch = batch
+            self._shown_batch_name = "" if batch is None else str(batch)
             step = self.heartbeat.step()
             # None would leave the previous batch in the heartbeat. The id of all zeros stands for no batch.
             self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
-            # While the heartbeat is `ahead`, its step has not begun, so the output still belongs to `step - 1`.
-            self.mark_step(max(0, step - self.ahead), None, time.time())
-
-    def announce_step(self, step: int) -> None:
-        """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
-        if self.heartbeat is not None:
-            self.ahead = True
-            self.heartbeat.begin_step(step, None)
+            output_step = step - 1 if self.ahead else step
+            self.mark_step(max(0, output_step), None, time.time())
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Write a marker that attributes the following output to `step` and `batch`, unless the last one does so.
@@ -287,16 +326,18 @@ class RankContext:
         """
         if not self.spools:
             return
-        default_batch_name = "" if self.names_batches else self._shown_name
+        default_batch_name = "" if self.names_batches else self._shown_batch_name
         step_and_batch = (step, default_batch_name if batch is None else str(batch))
-        if step_and_batch != self._marked:
-            self._marked = step_and_batch
+        if step_and_batch != self._last_marker:
+            self._last_marker = step_and_batch
             marker = encode_mark(*step_and_batch, at)
             marked_channel = None
             for stream in self.spools.values():
                 # stdout and stderr may share one channel.
                 if stream.identity != marked_channel and stream.mark(marker):
                     marked_channel = stream.identity
+
+    # Periodic checks
 
     def poll(self, *, at_boundary: bool, due: bool = True) -> None:
         """Call the step pollers, and the others if they are `due`. One that fails is removed, with a warning."""
@@ -315,24 +356,6 @@ class RankContext:
         for pollers in (self.pollers, self.step_pollers):
             with contextlib.suppress(ValueError):
                 pollers.remove(poller)
-
-    def stop_request(self) -> StopRequest | None:
-        return self.heartbeat.stop_request() if self.heartbeat is not None else None
-
-    def forget(self) -> None:
-        """Detach a forked child from the rank."""
-        self.child = True
-        self.heartbeat = None
-        if self.notes is not None:
-            self.notes.forget()
-        self.notes = None
-        self.spools = {}
-        self.stderr_spool = None
-        self.trace = self.faults = self.first_steps = self.device_steps = None
-        self.batch_record = None
-        self.pollers.clear()
-        self.step_pollers.clear()
-        self.step_listeners.clear()
 
 
 def _print(message: str) -> None:
@@ -359,32 +382,6 @@ def armed_rank() -> RankContext | None:
     if _here and _here[0].heartbeat is not None:
         return _here[0]
     return None
-
-
-@contextlib.contextmanager
-def _in_meeting(channel: int) -> Iterator[None]:
-    """Show the watchdog that this rank waits in a *meeting*, one of zrun's own exchanges among all ranks.
-
-    The watchdog compares how many meetings each rank has completed. It counts only those that no rank can leave before
-    all have entered. For those, `channel` numbers the connections that are used, and for any other it is 0.
-    """
-    rank = current_rank()
-    rank.poll(at_boundary=True)
-    heartbeat = rank.heartbeat
-    if heartbeat is None:
-        yield
-        return
-
-    heartbeat.enter_meeting(channel)
-    counts = False
-    try:
-        yield
-        counts = channel != 0  # not after an error, since some ranks may never have come
-    finally:
-        heartbeat.leave_meeting(counts=counts)
-
-
-meetings.observers.append(_in_meeting)
 
 
 def _from_environment() -> RankContext:
@@ -426,3 +423,29 @@ def arm() -> tuple[RankContext, Path | None]:
         is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
         rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)
     return rank, folder
+
+
+@contextlib.contextmanager
+def _in_meeting(channel: int) -> Iterator[None]:
+    """Show the watchdog that this rank waits in a *meeting*, one of zrun's own exchanges among all ranks.
+
+    The watchdog compares how many meetings each rank has completed. It counts only those that no rank can leave before
+    all have entered. For those, `channel` numbers the connections that are used, and for any other it is 0.
+    """
+    rank = current_rank()
+    rank.poll(at_boundary=True)
+    heartbeat = rank.heartbeat
+    if heartbeat is None:
+        yield
+        return
+
+    heartbeat.enter_meeting(channel)
+    counts = False
+    try:
+        yield
+        counts = channel != 0  # not after an error, since some ranks may never have come
+    finally:
+        heartbeat.leave_meeting(counts=counts)
+
+
+meetings.observers.append(_in_meeting)

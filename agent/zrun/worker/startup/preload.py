@@ -1,15 +1,8 @@
 """Imports a job's libraries in a standby, such that the script cannot tell.
 
-A rank has recorded each of its imports as an `Import`, which holds the state of its process just before:
-
-    process     a digest of sys.path, the working directory and the like
-    packages    a digest of the libraries that were loaded
-    own         the user's modules that were loaded
-    variables   the changes to the environment since the script's first line
-
-A library may read any of that when it is imported, so the standby repeats an import only if it can offer the same
-state. A package that starts a thread, opens a GPU or draws random numbers at import is left out. A spare node's
-standbys do not know their rank, so they import only torch, NumPy and zrun, from another node's record.
+A library may look at its process while it is imported, for example at a variable that the script has just set. So a
+rank has recorded each of its imports, with the state of its process just before. The standby repeats an import only if
+it can offer the same state, and leaves the others to the script.
 
 Once the standby has become a rank, hidden_imports.py keeps these modules from the script until it imports them.
 """
@@ -41,8 +34,11 @@ class NotPreloadableError(Exception):
     """An import had an effect that cannot be undone. The argument names what the next standby must leave out."""
 
 
-class _Lookups:
-    """An import finder that finds nothing. It calls `pause` before each import, and refuses the user's modules."""
+class _ImportGate:
+    """Sits first in sys.meta_path during a library's import, and so sees each module that the library imports in turn.
+
+    It calls `pause` for each. It also refuses the user's modules, whose code must not run before the script does.
+    """
 
     def __init__(self, pause: Callable[[], None]) -> None:
         self._pause = pause
@@ -61,11 +57,12 @@ class Preload:
 
     def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
         self._record = record
-        self._lookups = _Lookups(pause)
+        self._gate = _ImportGate(pause)
         self._initial_modules = set(sys.modules)
-        self._first: Import | None = None
+        self._first_repeated: Import | None = None
         """The first import that was repeated, if any. The script must reach it in the recorded state."""
         self._effects = ImportEffects()
+        """What the imports have read and changed in this process, apart from sys.modules."""
 
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
@@ -73,7 +70,7 @@ class Preload:
         """Repeat the recorded imports. Raises NotPreloadableError.
 
         `left_out` names what has raised that error in earlier standbys. `same_rank` is False if the record may be
-        another rank's. Once `must_stop` returns True, the remaining libraries are left to the script.
+        another rank's, as on a spare node. Once `must_stop` returns True, the rest is left to the script.
         """
         record = ImportRecord.read(self._record)
         state = ProcessState(script_dir=None)
@@ -82,7 +79,7 @@ class Preload:
 
         self._import_libraries(record.imports, state, left_out, same_rank=same_rank, must_stop=must_stop)
         if "torch" in sys.modules:
-            for name in record.zrun_modules:
+            for name in record.zrun_modules:  # what zrun had loaded to attach its hooks
                 if not name.startswith("zrun.integrations"):  # these would import their frameworks
                     self._import(name)
 
@@ -103,7 +100,7 @@ class Preload:
     ) -> None:
         """Repeat each import for which this process's `state` is like the recorded one."""
         initial_env = env.snapshot()
-        has_same_modules = True
+        has_skipped = False
         for recorded in imports:
             if recorded.module in sys.modules:
                 continue
@@ -113,36 +110,43 @@ class Preload:
             if _ends_preloading(recorded, current, left_out, same_rank=same_rank):
                 return
 
-            # Once a library is skipped, the later ones could notice its absence. Only torch's submodules go on.
             if not _is_repeatable(recorded, current, left_out, same_rank=same_rank):
-                has_same_modules = False
-            if has_same_modules or (recorded.package == "torch" and "torch" in sys.modules):
-                self._first = self._first or recorded
-                # Undo the changes to the environment so far, and apply those that the rank had at this import.
-                env.change({name: initial_env.get(name) for name in current.variables} | recorded.variables)
-                self._import(recorded.module, recorded.own)
+                has_skipped = True
+            # Once a library is skipped, the later ones could notice its absence. Only torch's submodules go on.
+            is_torch_submodule = recorded.package == "torch" and "torch" in sys.modules
+            if has_skipped and not is_torch_submodule:
+                continue
+
+            self._first_repeated = self._first_repeated or recorded
+            # An Import's `variables` are the changes to the environment so far. Undo ours, and apply the rank's.
+            env.change({name: initial_env.get(name) for name in current.variables} | recorded.variables)
+            self._import(recorded.module, user_modules=recorded.own)
 
     def _import(self, name: str, user_modules: Collection[str] = ()) -> None:
-        """Import a module, and note the variables that it reads and sets. It must not import `user_modules`."""
+        """Import a module, and note the variables that it reads and sets.
+
+        Raises NotPreloadableError if it starts a thread, draws random numbers, needs `user_modules` or opens a GPU.
+        """
         before = env.snapshot()
         threads_before = threading.active_count()
         generators_before = seeds.generator_states()
 
-        self._lookups.user_modules = user_modules
-        sys.meta_path.insert(0, self._lookups)
+        self._gate.user_modules = user_modules
+        sys.meta_path.insert(0, self._gate)
         # An import that fails will fail again in the script.
         with env.record_reads(self._effects.read_variables), contextlib.suppress(Exception):
             importlib.import_module(name)
-        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._lookups]
+        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._gate]
 
         after = env.snapshot()
-        # torch imports most submodules only on first use, so the script must see their variables later than the others.
+        # The script must not see a variable before the import that sets it. torch imports most of its submodules only
+        # on first use, so their variables are kept apart, to be revealed later.
         variables = self._effects.late_variables if name.startswith("torch.") else self._effects.variables
         variables.update({changed: after.get(changed) for changed, _ in after.items() ^ before.items()})
 
         # A random generator has changed its state. One that the import has only created does not count.
         drew_numbers = not generators_before.items() <= seeds.generator_states().items()
-        if threading.active_count() > threads_before or drew_numbers or self._lookups.refused or _is_gpu_open():
+        if threading.active_count() > threads_before or drew_numbers or self._gate.refused or _is_gpu_open():
             package = name.partition(".")[0]
             # Of torch, only this submodule is left out. Of any other library, the whole package is.
             raise NotPreloadableError(name if package == "torch" else package)
@@ -152,13 +156,13 @@ class Preload:
 
         `start_over` runs the rank in a new interpreter. It is called if the script begins otherwise than was recorded.
         """
-        if self._first is None:
+        if self._first_repeated is None:
             return False
 
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
         modules = {name: sys.modules.pop(name) for name in names}
         self._effects.remove_from_sys()
-        HiddenImports(rank, modules, self._effects, self._first, self._record, start_over).install()
+        HiddenImports(rank, modules, self._effects, self._first_repeated, self._record, start_over).install()
         return True
 
 
@@ -173,7 +177,9 @@ def _ends_preloading(recorded: Import, current: Import, left_out: Collection[str
 
 def _is_repeatable(recorded: Import, current: Import, left_out: Collection[str], *, same_rank: bool) -> bool:
     """Whether the library would find here what it has found in the earlier attempt."""
-    if recorded.package in left_out or current.packages != recorded.packages:
+    if recorded.package in left_out:
+        return False
+    if current.packages != recorded.packages:  # the rank had other libraries loaded at this point
         return False
 
     user_modules = recorded.own  # those that the script had loaded by then

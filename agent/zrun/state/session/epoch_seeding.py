@@ -1,0 +1,65 @@
+"""Seeds the epochs and the reads of the script's DataLoader, so that a resumed Session gets the same batches.
+
+zrun normally seeds the global generators at the start of each epoch. With the setting `rng: stream`, which is unrelated
+to streamed data, the script's random numbers run on undisturbed instead. The reads are seeded in both cases.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+
+from zrun.state.components import rng
+from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.watch.objects.global_states import GlobalStates, current_states
+from zrun.watch.rank.context import RankContext
+
+
+class EpochSeeding:
+    """Derives the seeds for a DataLoaderFeeder.
+
+    `derive` and `sample_seed` hash a seed with two numbers. The constants that they get below only keep the seeds for
+    different purposes apart.
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        self._context = context
+        self.script_seeds = GlobalSeeds(0, 0, 0)
+        """Represents the script's own seeding. Each epoch's seeds are derived from it."""
+        self._script_rng: GlobalStates | None = None
+        """With `rng: stream`, the states to which the generators return after the current read."""
+
+    def note_script_seeds(self) -> None:
+        self.script_seeds = current_seeds()._replace(torch=torch.initial_seed() % (1 << 63))
+
+    def seed_epoch(self, epoch: int) -> None:
+        if self._context.settings.rng != "stream":
+            # A negative step number gives the epoch a seed that no step has.
+            rng.seed_step(self.script_seeds.torch, 0, -2 - epoch)  # for accelerators
+            self.script_seeds.derive(epoch, 0).apply()
+
+    def read_seeds(self, epoch: int, data_parallel_rank: int) -> Callable[[int], int]:
+        """Return a function that gives the seed for reading the batch at each position of the epoch."""
+        replica_seed = sample_seed(self._context.settings.seed, -1, data_parallel_rank)
+        return partial(sample_seed, replica_seed, epoch)
+
+    def order_seeds(self, epoch: int) -> GlobalSeeds:
+        """Return the seeds for samplers and streams, which may need the same random numbers on all ranks."""
+        return current_seeds().derive(epoch, 1)
+
+    @contextmanager
+    def preserving_script_rng(self) -> Iterator[None]:
+        """Surround a read. With `rng: stream`, this keeps its seeding from affecting the script's random numbers."""
+        self._script_rng = current_states() if self._context.settings.rng == "stream" else None
+        yield
+        if self._script_rng is not None:
+            self._script_rng.apply()
+
+    def keep_shuffle_draws(self, _has_whole_order: bool) -> None:
+        """Let the shuffle of a new epoch consume the script's random numbers, as it does without zrun.
+
+        This is called inside `preserving_script_rng`, between the shuffle and the epoch's first read.
+        """
+        if self._script_rng is not None:
+            self._script_rng = current_states()

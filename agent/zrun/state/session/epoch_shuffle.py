@@ -1,0 +1,75 @@
+"""Lets a resumed epoch of the script's DataLoader draw the same order of samples as before.
+
+A shuffle depends on the sampler and on the random generators at the start of the epoch. Their state at that moment is
+the epoch's *origin*. DataLoaderFeeder records it for each epoch, and puts it into every save inside that epoch.
+"""
+
+from typing import Any
+
+from zrun.state.components import rng
+from zrun.state.data.order_state import OrderState
+from zrun.state.session.script_loader import ScriptLoader
+
+
+class EpochShuffle:
+    """A new epoch calls `record_origin`. A resume calls `load_epoch_start`, `resume_epoch` and `restore_sampler`."""
+
+    def __init__(self, data: ScriptLoader) -> None:
+        *wrappers, inner = data.wrapper_chain
+        self.order_state = OrderState(inner, data.sampler, wrappers)
+        """Reads and sets the sampler's attributes and generators. Its state is stored under the key "order"."""
+        self.origin: dict[str, Any] = {}
+        """The "order" and the global generators ("rng") at the start of the current epoch."""
+        self.saved: dict[str, Any] = {}
+        """The feeder's restored state, until the first read. It has an "order", and inside an epoch an "origin"."""
+        self.is_seeded_equally = False
+        """Whether the script has seeded torch and the sampler alike on all ranks. The feeder sets it."""
+
+    def record_origin(self) -> None:
+        self.origin = {"order": self.order_state.state_dict(), "rng": rng.capture(devices=False)}
+
+    # Resuming
+
+    @property
+    def resumes_inside_epoch(self) -> bool:
+        return "origin" in self.saved
+
+    def load_epoch_start(self) -> None:
+        """Right after the restore, return the sampler to the start of the saved epoch."""
+        self.order_state.load_state_dict(_order_at_epoch_start(self.saved))
+
+    def resume_epoch(self, saved: dict[str, Any]) -> None:
+        """At the first read, return the global generators there too, so that the shuffle repeats."""
+        self.origin = saved["origin"]
+        self.return_to_origin()
+
+    def return_to_origin(self) -> None:
+        self.order_state.load_state_dict(self.origin["order"])
+        rng.apply(self.origin["rng"])
+
+    def restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
+        """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
+        if has_whole_order:
+            # The counters of the loader's wrappers, such as Fabric's epoch number, are left as they are.
+            self.order_state.load_state_dict(saved["order"] | {"counters": []})
+
+    # With another batch size or number of ranks, only a part of `saved` still applies.
+
+    def keep_only_order(self) -> None:
+        """Keep what it takes to draw the same order again. The rest refers to batches of the old size."""
+        self.saved = {"origin": self.saved["origin"], "order": self.saved["order"]}
+
+    def keep_only_shared_state(self) -> None:
+        """Keep only what is equal on all ranks, because the saved state may be another rank's."""
+        saved = self.saved
+        self.saved = {}
+        if saved:
+            order = _order_at_epoch_start(saved)
+            generators = order["generators"] if self.is_seeded_equally else []
+            self.saved = {"order": order | {"attributes": {}, "generators": generators}}
+
+
+def _order_at_epoch_start(saved: dict[str, Any]) -> Any:
+    if "origin" in saved:
+        return saved["origin"]["order"]
+    return saved["order"]  # it was saved between two epochs
