@@ -28,6 +28,7 @@ from zrun.agent.host import vitals
 from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.host.health import HealthCheck
 from zrun.agent.host.networks import choose_address, networks
+from zrun.agent.job.diagnostics import dump_stacks, record_profile
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.liveness_file import LivenessFile
 from zrun.agent.net.client import CoordinatorClient
@@ -404,9 +405,9 @@ class Agent:
 
             # A request for a profile travels as a Stacks message with a third field.
             case Stacks(job, into, None) if job in self._jobs:
-                self._spawn(self._jobs[job].stacks(into))
+                self._spawn(dump_stacks(self._jobs[job], into))
             case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
-                self._spawn(self._jobs[job].profile(request, into, partial(self._replies.send_profile, job)))
+                self._spawn(record_profile(self._jobs[job], request, into, partial(self._replies.send_profile, job)))
 
             # Examine asks either for a node check, which tests the GPUs and the network, or for `zrun doctor`'s facts.
             case Examine(check=check) if check is not None:

@@ -20,7 +20,7 @@ from zrun.formats.checkpoint.frozen_store import store_in
 from zrun.state import first_node, housekeeping
 from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
-from zrun.state.components.replicas import Divergence, Replicas
+from zrun.state.components.replicas import Replicas
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy, capture
 from zrun.state.disk import commit
@@ -33,6 +33,7 @@ from zrun.state.disk.write_errors import explain_error
 from zrun.state.newest_state import NewestState
 from zrun.state.snapshot.files import this_node
 from zrun.state.tensors import allowance, save_reserve
+from zrun.state.tensors.divergence import Divergence
 from zrun.state.tensors.planner import Comparison
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
 from zrun.watch.rank.consensus import Consensus

@@ -16,6 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.launch import runs
 from zrun.launch.choice import Match, Relation
+from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
 
@@ -65,7 +66,7 @@ class StoredRun:
     @property
     def saved_work(self) -> SavedWork:
         """How sure it is that the run has something to resume from."""
-        return runs.find_saved_work(self.folder)
+        return find_saved_work(self.folder)
 
     @property
     def lists_checkpoints(self) -> bool:

@@ -15,7 +15,7 @@ from tests.support.agent.shim import Bench, living, play
 
 from zrun.agent.host import cgroup
 from zrun.agent.shim.client import ShimClient
-from zrun.agent.shim.process_tree import should_give_up
+from zrun.agent.shim.killing import should_give_up
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import Proc
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name

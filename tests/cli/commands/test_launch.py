@@ -21,6 +21,7 @@ from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.supervisor import start
 from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -176,11 +177,11 @@ def test_another_jobs_checkpoints_are_refused_unless_asked_for(tmp_path: Path) -
     there = Checkpoint(dir=str(directory))
     for resume in ("auto", "never"):
         with pytest.raises(UsageError, match="holds checkpoints of llama, not of gpt2"):
-            runs.check_checkpoints(Checkpoint(dir=str(directory), resume=resume), "gpt2", None, fresh=False)
-    runs.check_checkpoints(there, "gpt2", None, fresh=True)
-    runs.check_checkpoints(Checkpoint(dir=str(directory), resume=str(directory)), "gpt2", None, fresh=False)
-    runs.check_checkpoints(there, "llama", "llama-0000aa", fresh=False)
-    runs.check_checkpoints(Checkpoint(), "gpt2", None, fresh=False)
+            check_checkpoints(Checkpoint(dir=str(directory), resume=resume), "gpt2", None, fresh=False)
+    check_checkpoints(there, "gpt2", None, fresh=True)
+    check_checkpoints(Checkpoint(dir=str(directory), resume=str(directory)), "gpt2", None, fresh=False)
+    check_checkpoints(there, "llama", "llama-0000aa", fresh=False)
+    check_checkpoints(Checkpoint(), "gpt2", None, fresh=False)
 
 
 def test_another_run_of_the_same_name_is_refused_its_checkpoints_before_anything_starts(
@@ -197,7 +198,7 @@ def test_another_run_of_the_same_name_is_refused_its_checkpoints_before_anything
         assert "--fresh" in told
         assert f"--set checkpoint.resume={directory}" in told
     assert list((job_file.parent / "runs").iterdir()) == []
-    runs.check_checkpoints(Checkpoint(dir=str(directory), resume="never"), "gpt2", None, fresh=False)  # put aside
+    check_checkpoints(Checkpoint(dir=str(directory), resume="never"), "gpt2", None, fresh=False)  # put aside
     make_run("gpt2-0000aa", state="PREEMPTED")
     assert main(["check", str(job_file)]) == 0, "launch would go on with the run they are of"
 

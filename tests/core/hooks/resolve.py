@@ -4,8 +4,8 @@ import importlib.util
 import json
 import sys
 
-from zrun.core.hooks.patches import exists
 from zrun.core.hooks.table import FEATURES
+from zrun.core.hooks.targets import exists
 
 found = {}
 for library in sys.argv[2:]:

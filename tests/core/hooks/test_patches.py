@@ -256,9 +256,9 @@ def test_removing_restores_imported_names_and_instances_but_not_over_a_later_pat
 def test_the_audit_hook_is_silent_after_python_has_cleared_its_module():
     program = """
 import sys
-from zrun.core.hooks import patches
-patches._listen("open", lambda *_: None)
-patches._audit_listeners = None
+from zrun.core.hooks import audit_events
+audit_events.listen("open", lambda *_: None)
+audit_events._audit_listeners = None
 sys.audit("open", "file", "r", 0)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -28,7 +28,7 @@ from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReport
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.status import LiveNode, job_view, verdict_view
-from zrun.launch.runs import find_saved_work
+from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.spec.job import Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk

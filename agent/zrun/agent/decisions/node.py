@@ -20,7 +20,8 @@ from zrun.agent.decisions import abort, background, exit_summary, fault_snapshot
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.decisions.attempt.rank_events import apply_rank_event
-from zrun.agent.decisions.state import NodeState
+from zrun.agent.decisions.exits import group_failures, lingering, premature
+from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag
@@ -209,7 +210,7 @@ class NodeMachine:
         """Move the attempt to RUNNING, FAILED or FINISHED, by what its processes have done."""
         state = self.state
         start.drive_lost(state)  # fails a launch that cannot reach the rendezvous store
-        finish.drive_groups(state)  # judges ranks that the script has started itself, as with mp.spawn
+        group_failures.drive_groups(state)  # judges ranks that the script has started itself, as with mp.spawn
         finish.drive_phase(state)  # RUNNING once all ranks have started, or FAILED if one has failed
         finish.drive_end_of_ranks(state)  # FINISHED once all have exited, and their leftovers are killed
 
@@ -271,7 +272,7 @@ class NodeMachine:
         state = self.state
         record = self.state.record
         # A rank that has exited before the others, or is still unwinding an exception, counts as failed after a while.
-        due = [at for _, at in (*finish.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
+        due = [at for _, at in (*premature.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
         if state.collecting:
             due.append(state.collect_until)
         elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
@@ -284,7 +285,7 @@ class NodeMachine:
             due.append(record.lost_until)
 
         waits = (
-            finish.linger_at(state),  # for processes that outlive their script
+            lingering.linger_at(state),  # for processes that outlive their script
             finish.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
@@ -341,7 +342,7 @@ class NodeMachine:
             return
 
         if not finish.all_succeeded(state):
-            if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+            if state.doing in (Doing.SETUP, *ACTIVE_STATES):
                 self._blame_shim(event)
             stop.begin_ending(state, Ending(End.KILL, 0.0, "the shim died"))
 
@@ -374,7 +375,7 @@ class NodeMachine:
         state = self.state
         record = self.state.record
         self._mark_signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
-        if state.doing in (Doing.SETUP, *finish.ACTIVE_STATES):
+        if state.doing in (Doing.SETUP, *ACTIVE_STATES):
             record.torchrun = False
             record.node_failure = Failure(
                 rank=-1,

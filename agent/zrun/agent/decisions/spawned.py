@@ -73,7 +73,7 @@ class SpawnedGroup:
     commands_until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""
 
-    # Conclusions, which finish.py sets
+    # Conclusions, which exits/group_failures.py sets
     has_failed: bool = False
     """Whether the members' failures, and not the script's, explain the end of the attempt."""
     has_successor: bool = False

@@ -14,6 +14,8 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.order import Ending, JobOrder
 from zrun.wire.report import Doing, MemoryCopy, Persisted
 
+ACTIVE_STATES: Final = frozenset({Doing.STARTING, Doing.RUNNING})
+
 MIN_SETTLE_S: Final = 0.15
 """How long to wait after a failure: a rank's death is often seen after its peers' secondary errors."""
 KILLED_SETTLE_S: Final = 0.05

@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from zrun.agent.attempt import Attempt
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.finish import ACTIVE_STATES
 from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.decisions.state import ACTIVE_STATES
 from zrun.agent.job.context import Job
 from zrun.agent.job.exits import describe_exit
 from zrun.agent.shim.messages import RankExit

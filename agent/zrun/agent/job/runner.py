@@ -9,7 +9,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from signal import Signals
 from typing import Final, assert_never
 
@@ -24,18 +23,13 @@ from zrun.agent.decisions.events import SpecChanged
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.host.hardware import HardwareMonitor
-from zrun.agent.job import added_ranks
+from zrun.agent.job import added_ranks, diagnostics
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
 from zrun.agent.job.shim import ShimLink
 from zrun.agent.job.snapshot_writer import SnapshotWriter
-from zrun.agent.launch import torchrun
-from zrun.agent.monitor import stacks as monitor_stacks
-from zrun.agent.monitor.stack_activity import saving_ranks
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread, ShimStarter
-from zrun.core.hooks.patches import is_disabled
-from zrun.core.hooks.table import FEATURES
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.shim_start import start_shim
@@ -46,7 +40,6 @@ from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.metrics import ChartData, sends_chart_data
 from zrun.wire.order import JobConfig, JobOrder
-from zrun.wire.profile import Profile, ProfileRequest
 from zrun.wire.report import Doing, JobReport, WarnLine
 
 _FRESH_S: Final = 0.5
@@ -172,32 +165,38 @@ class JobRunner(Job):
         self.storage.poll()
 
         if attempt is not None and state.doing != Doing.IDLE:
-            # This recreates the attempt's directory if the script has deleted it.
-            self.storage.restore(attempt.paths, first_rank=min(attempt.ranks))
-            attempt.logs.poll()
-            # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
-            attempt.heartbeats.activity.store_port = state.record.port
-            attempt.sample(state.record.living_ranks)
-            # The two differ if the script has started a process group, whose ranks are watched in its place.
-            if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
-                attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
-
-            # Heartbeats are read before the events, but fed after them. So when the machine sees step 8, it already has
-            # every event that the rank wrote before step 8.
-            heartbeats = attempt.heartbeats.read()
-            for rank in attempt.ranks:
-                self.read_events(rank)
-            self.feed(e.HeartbeatsRead(heartbeats))
-            # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
-            added_ranks.follow_commands(self)
-            # Look for leaks. `memory.zruns` is the memory that zrun itself holds, which must not count as the job's.
-            attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
-
+            self._poll_attempt(attempt)
         self._poll_memory()
         due = self.machine.deadline()
         # For a moment after a failure, the state is not `settled`: it awaits the other ranks' errors.
         if (due is not None and time.monotonic() >= due) or not state.settled:
             self.feed(e.TimeUp())
+
+    def _poll_attempt(self, attempt: Attempt) -> None:
+        """Read the ranks' output, activity, events and heartbeats."""
+        state = self.machine.state
+        # This recreates the attempt's directory if the script has deleted it.
+        self.storage.restore(attempt.paths, first_rank=min(attempt.ranks))
+        attempt.logs.poll()
+
+        # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
+        attempt.heartbeats.activity.store_port = state.record.port
+        attempt.sample(state.record.living_ranks)
+        # The two differ if the script has started a process group, whose ranks are watched in its place.
+        if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
+            attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
+
+        # Heartbeats are read before the events, but fed after them. So when the machine sees step 8, it already has
+        # every event that the rank wrote before step 8.
+        heartbeats = attempt.heartbeats.read()
+        for rank in attempt.ranks:
+            self.read_events(rank)
+        self.feed(e.HeartbeatsRead(heartbeats))
+
+        # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
+        added_ranks.follow_commands(self)
+        # Look for leaks. `memory.zruns` is the memory that zrun itself holds, which must not count as the job's.
+        attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
 
     def read_events(self, rank: int) -> None:
         attempt = self.attempt
@@ -261,35 +260,6 @@ class JobRunner(Job):
         # While ranks run, empty data is sent too. Otherwise the coordinator would take this for an older agent.
         return data if data.points or record.living else None
 
-    async def stacks(self, into: str) -> None:
-        """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""
-        if self.attempt is None:
-            return
-        targets = self.attempt.targets(self.machine.state.record.living_ranks)
-        try:
-            with self.storage.staged(self.storage.folder.root / into) as staging:
-                await monitor_stacks.take_stacks(targets, staging, self.node, self.redactor)
-        except OSError as error:
-            self.log.warning("cannot write stacks", error=str(error))
-
-    async def profile(self, request: ProfileRequest, into: str, send: Callable[[Profile], None]) -> None:
-        """Have a rank record a profile into a subdirectory of the run, and send each state of the request."""
-        attempt = self.attempt
-        profile = Profile(request.name, request.rank, self.node, "asked")
-
-        def is_alive() -> bool:
-            living = (worker.rank for worker in self.machine.state.record.living_ranks)
-            return self.attempt is attempt and request.rank in living
-
-        if attempt is None or not is_alive():
-            outcome = msgspec.structs.replace(profile, state="failed", why="the rank is not running")
-        elif is_disabled(FEATURES["profiling"], self.spec.disable_hooks):
-            outcome = msgspec.structs.replace(profile, state="refused", why="disable_hooks has turned `profiling` off")
-        else:
-            folder = self.storage.folder.root / into
-            outcome = await attempt.profiles.take(profile, request.steps, folder, is_alive, send)
-        send(msgspec.structs.replace(outcome, why=self.redactor.text(outcome.why)))
-
     async def close(self) -> None:
         """Have the shim kill any remaining processes, drain their output and delete unredacted files."""
         for task in [*self._tasks]:
@@ -343,7 +313,7 @@ class JobRunner(Job):
 
             case a.Collect(incident, why):
                 self.log.info("collect evidence", why=why)
-                self.run(self._collect(incident))
+                self.run(diagnostics.collect_evidence(self, incident))
             case a.AppendRankLog(rank, text):
                 if self.attempt is not None:
                     self.attempt.logs.append_message(rank, f"[zrun: {text}]", "warning")
@@ -380,18 +350,21 @@ class JobRunner(Job):
                 self.released = True
             case a.LogTransition(previous, current, attempt):
                 self.log.info("state changed", attempt=attempt, previous=previous, state=current)
-                self.storage.deletion.hurry()  # check more often again whether the run directory was deleted
-                if current == Doing.FAILED:
-                    self._hardware.command.run_soon()  # the user's health command may find the cause
-                if current in {Doing.IDLE, Doing.FINISHED}:
-                    # If zrun has renamed the script's output folder for this attempt, undo that.
-                    self.storage.put_output_back(attempt)
-                if current is Doing.FINISHED:
-                    self._store_final_report()
+                self._on_transition(current, attempt)
             case a.LogSpareFailure(why):
                 self.log.info("cannot prepare spare standbys", why=why)
             case _:
                 assert_never(action)
+
+    def _on_transition(self, current: Doing, attempt: int) -> None:
+        self.storage.deletion.hurry()  # check more often again whether the run directory was deleted
+        if current == Doing.FAILED:
+            self._hardware.command.run_soon()  # the user's health command may find the cause
+        if current in {Doing.IDLE, Doing.FINISHED}:
+            # If zrun has renamed the script's output folder for this attempt, undo that.
+            self.storage.put_output_back(attempt)
+        if current is Doing.FINISHED:
+            self._store_final_report()
 
     def _store_final_report(self) -> None:
         try:
@@ -399,26 +372,6 @@ class JobRunner(Job):
             self.storage.thread.post(write)
         except OSError as error:
             self.log.warning("cannot store the final report", error=str(error))
-
-    async def _collect(self, incident: int) -> None:
-        """Write an incident's diagnostics. Incident 0 stands for processes that linger after their script's end."""
-        attempt = self.attempt
-        state = self.machine.state
-        into = self.storage.folder.incident(incident) if incident else self.paths.attempt_dir / "lingering"
-        stacks = monitor_stacks.TakenStacks()
-        # This is read before the stacks are taken, because writing a dump would make an idle rank look busy.
-        working = attempt.watched.working() if attempt is not None else frozenset()
-        try:
-            if attempt is not None:
-                stacks = await attempt.collect_diagnostics(state.record.ranks.values(), into, self.node)
-        except OSError as error:
-            self.log.warning("cannot write diagnostics", incident=incident, error=str(error))
-
-        user_code = torchrun.users_code(self.spec)
-        places = monitor_stacks.user_lines(stacks, user_code, Path(self.spec.workdir))
-        loader_places = monitor_stacks.loader_lines(stacks, user_code, Path(self.spec.workdir))
-        calls = monitor_stacks.library_calls(stacks, user_code)
-        self.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places, calls, working))
 
     def _limits(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from zrun.capture.refusal import RefusalError
 from zrun.formats.step_records import Part
 from zrun.restart.resume.chooser import FEW_STEPS
-from zrun.restart.script_saves.handover import OPTION_GIVEN_UP, STATE_GAVE_WAY
+from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, STATE_GAVE_WAY
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.results import FoundRisk, Risk
 

@@ -23,7 +23,7 @@ from zrun.capture.script import syntax
 from zrun.capture.script.nest import Level, Nest
 from zrun.capture.script.own_code import OwnCode
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart.script_saves.handover import OPTION_GIVEN_UP, STATE_GAVE_WAY
+from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, STATE_GAVE_WAY
 
 PLANNED: Final = "loop"
 """The ledger event that holds a plan. It means that the attempt has taken a state of the loop."""

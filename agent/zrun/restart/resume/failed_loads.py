@@ -16,7 +16,7 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import message_of
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.handover import NOT_THE_SCRIPTS_FAULT
+from zrun.restart.script_saves.options.trial import NOT_THE_SCRIPTS_FAULT
 from zrun.watch.guard import summarize
 
 _EVENT: Final = "load-failed"

@@ -19,7 +19,7 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.core.states import FaultClass
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.handover import NOT_THE_SCRIPTS_FAULT
+from zrun.restart.script_saves.options.trial import NOT_THE_SCRIPTS_FAULT
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.guard import summarize
 

@@ -118,7 +118,7 @@ class _Filler:
         if not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
 
-        first_index = self._handover.choose(len(candidates))
+        first_index = self._handover.trial.choose(len(candidates))
         for values in candidates[first_index:]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
                 action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse

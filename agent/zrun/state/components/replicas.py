@@ -6,40 +6,25 @@ layout or the result changes. Otherwise each rank sends one digest per replica g
 A *replica group* is a set of ranks that hold equal shards, such as all ranks under DDP. The *layout* is the list of a
 rank's shards, with their names, dtypes, shapes and offsets.
 
-The same checksums reveal weights that have diverged: they differ between ranks although DDP should keep them equal
-(`Replication.EQUAL`), or although the script has kept them equal so far.
+The same checksums let a WeightWatch notice weights that differ between ranks although they should be equal.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 from zrun.core.errors import CheckpointError
-from zrun.core.strings.formatting import format_list
 from zrun.restart.models.checksums import checksums, pack_checksums
 from zrun.state.components.comparison import compare_parts
 from zrun.state.components.merged_values import sha
 from zrun.state.parts import Parts
+from zrun.state.tensors.divergence import Divergence, WeightWatch
 from zrun.state.tensors.families import describe_shard
 from zrun.state.tensors.planner import Comparison, Ranks
-from zrun.watch.objects.shards import Replication, Shard
+from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.consensus import Consensus
 
-__all__ = ["Comparison", "Divergence", "Ranks", "Replicas", "sha"]
-
-
-@dataclass(frozen=True, slots=True)
-class Divergence:
-    """A replicated weight that is no longer equal on all ranks."""
-
-    tensor: str
-    groups: list[Ranks]
-    """The sets of ranks that agree with each other, the largest first."""
-
-    def __str__(self) -> str:
-        outliers = sorted(rank for group in self.groups[1:] for rank in group)
-        return f"{self.tensor} on {_listed(outliers)} differs from {_listed(self.groups[0])}"
+__all__ = ["Comparison", "Ranks", "Replicas", "sha"]
 
 
 class _ReplicaGroup(NamedTuple):
@@ -62,7 +47,7 @@ class Replicas:
         self, consensus: Consensus, on_divergence: Callable[[list[Divergence]], None], writers: range | None = None
     ) -> None:
         self.consensus = consensus
-        self._weight_watch = _WeightWatch(on_divergence)
+        self._weight_watch = WeightWatch(on_divergence)
         self._writers = writers
         self._layout: list[Any] | None = None
         self._comparison = Comparison([], [], {}, [])
@@ -86,7 +71,8 @@ class Replicas:
             (shard.name, shard.local.dtype, shard.shape, shard.offsets, shard.local.shape, shard.copies)
             for shard in shards
         ]
-        sums: dict[int, str] = {}  # the checksums computed so far, by shard index
+        # Both ways to compare add the checksums that they compute here, by shard index. The WeightWatch reads them.
+        sums: dict[int, str] = {}
         self._compare_calls += 1
 
         # After an error, `digests` is None. That forces the full comparison, which raises the error on every rank.
@@ -127,6 +113,13 @@ class Replicas:
             for ranks, group in self._own_groups.items()
         }
 
+    def _may_have_converged(self) -> bool:
+        """Whether it is time to check if shards that differed between ranks have become equal.
+
+        That is done in calls 1, 2, 4, 8 and so on. In between, they are stored for each rank, which is always safe.
+        """
+        return self._compare_calls.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
+
     def _compare_fully(self, shards: Sequence[Shard], sums: dict[int, str], earlier_failure: str | None) -> None:
         described, failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
         self._raise_everywhere(earlier_failure or failure)
@@ -141,55 +134,11 @@ class Replicas:
         (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
         self._own_groups = _replica_groups(shards, self._comparison.equal)
 
-    def _may_have_converged(self) -> bool:
-        """Whether it is time to check if shards that differed between ranks have become equal.
-
-        That is done in calls 1, 2, 4, 8 and so on. In between, they are stored for each rank, which is always safe.
-        """
-        return self._compare_calls.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
-
     def _raise_everywhere(self, problem: str | None) -> None:
         if failed := self.consensus.problems(problem):
             raise CheckpointError(
                 "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()), failed_ranks=failed
             )
-
-
-class _WeightWatch:
-    """Learns which weights the script keeps equal on all ranks, and notices when they, or DDP's, no longer are."""
-
-    def __init__(self, on_divergence: Callable[[list[Divergence]], None]) -> None:
-        self._on_divergence = on_divergence
-        self._first_sums: dict[str, str] = {}
-        """The checksum that each weight had when it was first found equal on all its holders."""
-        self._synced_by_script: set[str] = set()
-        """Weights that were seen to change and stay equal: the script synchronizes them itself."""
-
-    def needs_own_checksum(self, shard: Shard, weights: Collection[str]) -> bool:
-        """Whether it is a weight that needs a checksum of its own, to find out if the script synchronizes it."""
-        return (
-            shard.copies is not Replication.EQUAL and shard.name in weights and shard.name not in self._synced_by_script
-        )
-
-    def check(
-        self, shards: Sequence[Shard], weights: Collection[str], sums: Mapping[int, str], comparison: Comparison
-    ) -> None:
-        """Report weights that differ although DDP or the script has kept them equal so far."""
-        diverged: list[Divergence] = []
-        for index, checksum in sums.items():
-            shard = shards[index]
-            groups = comparison.groups[index]
-            # Only the lowest rank that holds a shard has its groups, so only that rank judges it.
-            if shard.name not in weights or not groups:
-                continue
-            if len(groups) == 1:  # equal on all ranks that hold it
-                first_checksum = self._first_sums.setdefault(shard.name, checksum)
-                if checksum != first_checksum:
-                    self._synced_by_script.add(shard.name)
-            elif shard.copies is Replication.EQUAL or shard.name in self._synced_by_script:
-                diverged.append(Divergence(shard.name, sorted(groups, key=len, reverse=True)))
-        if diverged:
-            self._on_divergence(diverged)
 
 
 def _result_or_error(compute: Callable[[], Any]) -> tuple[Any, str | None]:
@@ -198,10 +147,6 @@ def _result_or_error(compute: Callable[[], Any]) -> tuple[Any, str | None]:
         return compute(), None
     except (CheckpointError, RuntimeError, MemoryError) as error:
         return None, str(error) or type(error).__name__
-
-
-def _listed(ranks: Sequence[int]) -> str:
-    return f"rank{'s' if len(ranks) > 1 else ''} {format_list(ranks, 8)}"
 
 
 def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:

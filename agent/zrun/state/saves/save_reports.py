@@ -8,10 +8,10 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage.path import StoragePath
 from zrun.core.strings.formatting import format_list
 from zrun.state.components.progress import SaveOutcome, SaveResult
-from zrun.state.components.replicas import Divergence
 from zrun.state.disk import space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.tensors.divergence import Divergence
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 

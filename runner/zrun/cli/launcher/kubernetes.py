@@ -36,6 +36,7 @@ from zrun.launch import runs
 from zrun.launch.choice import describe_changes, last_of_training
 from zrun.launch.job_file import JobFile
 from zrun.launch.job_file_record import JobFileRecord
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
 from zrun.spec.job import JobSpec, spec_to_dict
@@ -191,7 +192,7 @@ class Submitter:
         if last_run is None and submitted:
             console.say(f"zrun: {submitted[0].job} is another training: {submitted[0].differences}")
 
-        runs.check_checkpoints(self.spec.checkpoint, self.spec.name, None, fresh=self.fresh)
+        check_checkpoints(self.spec.checkpoint, self.spec.name, None, fresh=self.fresh)
         folder = runs.make_folder(self.parent, self.spec.name)
         # Print the plan's warnings, without assuming that the ranks have this machine's memory.
         check_plan(self.spec, folder, here=False)
@@ -234,7 +235,7 @@ class Submitter:
         return False
 
     def _resume(self, run: RunFolder) -> None:
-        runs.check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
+        check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
         spec = spec_to_dict(self.spec)
         self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
         runs.write_job(run, spec, to_yaml(self.spec))

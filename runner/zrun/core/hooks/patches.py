@@ -3,14 +3,9 @@
 The table (table.py) groups hooks into *features*, which are switched on or off as a whole. A hook's *target* is a
 dotted path from the feature's module. The feature `grad-scaler`, for example, has the target `GradScaler.step`.
 
-A feature begins with `acquire`, which looks up all its targets before anything is changed:
+A feature's code calls `acquire`, which looks up all its targets before anything is changed. Unless the feature is off,
+that returns its `Patches`, through which the code attaches its functions.
 
-- If the job turned the feature off, or a required hook, or a feature that it needs, the result is None.
-- If a required target is missing, the result is None too, with one warning. Features that need this one follow.
-- If an optional target is missing, it is left out. There is a warning unless only some versions have the target.
-- A target with other parameters than those in parameters.py counts as missing.
-
-The feature's code then attaches its functions through the returned `Patches`, which accepts only declared targets.
 A hook that only looks uses `observe`, and cannot harm the call. One that changes the call uses `around`, and must
 catch its own errors. Both are hidden from torch.compile by dynamo.py.
 """
@@ -20,25 +15,28 @@ import inspect
 import sys
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from functools import partial, reduce
+from functools import partial
 from types import ModuleType
-from typing import Any, Final
+from typing import Any
 
 from zrun.core import env
 from zrun.core.errors import UsageError
-from zrun.core.hooks import dynamo, optimizer_steps
+from zrun.core.hooks import audit_events, dynamo, optimizer_steps
 from zrun.core.hooks.layers import Layer
-from zrun.core.hooks.parameters import PARAMETERS, has_parameters
-from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Hook, Kind
+from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Kind
+from zrun.core.hooks.targets import (
+    ABSENT,
+    WatchedMethod,
+    describe_missing,
+    exists,
+    get_attribute,
+    locate,
+    restore_attribute,
+    store_attribute,
+    wrap_once,
+)
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.settings import RankSettings
-
-_WRAPPERS: Final = "_zrun_wrappers"
-"""The attribute in which a wrapper lists the hooks that it contains."""
-_ABSENT: Final = object()
-_AuditListener = Callable[[str, tuple[Any, ...]], object]
-_audit_listeners: dict[str, list[_AuditListener]] = {}
-
 
 # Which features are on
 
@@ -126,13 +124,14 @@ def acquire(name: str, module: ModuleType | None = None) -> "Patches | None":
         return None
 
     module = module or importlib.import_module(feature.modules[0])
+    # A target also counts as missing if its parameters differ from those in parameters.py.
     missing = [hook for hook in feature.hooks if not exists(module, feature, hook)]
     if missing_required := [hook for hook in missing if hook.required]:
-        switch_off(name, _describe_missing(module, feature, missing_required))
+        switch_off(name, describe_missing(module, feature, missing_required))
         return None
     # A hook that has `versions` is known to be absent from some releases of the library.
     if unexpected := [hook for hook in missing if not hook.versions and feature.name_of(hook) not in disabled]:
-        warn_once(name, f"{name} is incomplete because {_describe_missing(module, feature, unexpected)}")
+        warn_once(name, f"{name} is incomplete because {describe_missing(module, feature, unexpected)}")
 
     dynamo.connect()
     unused = [hook.target for hook in feature.hooks if hook in missing or feature.name_of(hook) in disabled]
@@ -147,74 +146,7 @@ def require(name: str) -> "Patches":
     return acquired
 
 
-# Looking up targets
-
-
-def _describe_missing(module: ModuleType, feature: Feature, hooks: list[Hook]) -> str:
-    package = module.__name__.partition(".")[0]
-    version = getattr(sys.modules.get(package), "__version__", "")
-    targets = []
-    for hook in hooks:
-        parameters = PARAMETERS.get(feature.name_of(hook))
-        targets.append(f"{hook.target}({parameters})" if parameters else hook.target)
-    return f"{package} {version}".strip() + f" lacks {', '.join(targets)}"
-
-
-def _locate(module: object, target: str) -> tuple[Any, str]:
-    """Return the object that has the target as an attribute, and the attribute's name. Raises AttributeError."""
-    *path, name = target.split(".")
-    return reduce(getattr, path, module), name
-
-
-def _get(owner: object, name: str) -> Any:
-    """Return an attribute, or _ABSENT. A method is returned as the class stores it, unbound."""
-    if isinstance(owner, type):
-        return inspect.getattr_static(owner, name, _ABSENT)
-    return getattr(owner, name, _ABSENT)
-
-
-def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
-    """Whether the target is there, in a form that the hook can use."""
-    # The target of an audit hook is the name of one of Python's audit events, so there is nothing to look up.
-    if hook.kind is Kind.AUDIT:
-        return True
-    try:
-        owner, name = _locate(module, hook.target)
-    except AttributeError:
-        return False
-
-    value = _get(owner, name)
-    if hook.kind is Kind.ATTRIBUTE:
-        # An instance's attribute is not on the class, so look for its name in the constructor's code too. Also look in
-        # the class's annotations, because torch.compile replaces the constructor of nn.Module.
-        code = getattr(inspect.unwrap(owner.__init__), "__code__", None)
-        is_declared = name in getattr(owner, "__annotations__", ())
-        return value is not _ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
-
-    if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
-        return False
-    # A _WatchedMethod is a method that zrun has already hooked. A static method is ruled out, because its wrapper
-    # would be a plain function, and so would be passed `self`.
-    return isinstance(value, _WatchedMethod) or (callable(value) and not isinstance(value, staticmethod))
-
-
 # Attaching hooks
-
-
-class _WatchedMethod:
-    """A descriptor that takes a method's place. Each lookup gives `choose(method)`, or the method if that is None.
-
-    Unlike a wrapper, it has returned before the method runs, and so appears in no stack or traceback.
-    """
-
-    def __init__(self, choose: Callable[[Any], Any], method: Any) -> None:
-        self._choose = dynamo.hidden(choose)
-        self._method = method
-
-    @dynamo.skipped
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        method = self._method.__get__(instance, owner)
-        return self._choose(method) or method
 
 
 class Patches:
@@ -245,7 +177,7 @@ class Patches:
 
     def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
         """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
-        make_wrapper = partial(_wrap_once, dynamo.wrap, around)  # takes the original, and returns its wrapper
+        make_wrapper = partial(wrap_once, dynamo.wrap, around)  # takes the original, and returns its wrapper
         self._wrap(target, make_wrapper, on)
 
     def observe(self, target: str, observer: dynamo.Observer, guard: dynamo.ErrorGuard, *, on: object = None) -> None:
@@ -260,7 +192,7 @@ class Patches:
                 ...
         """
         wrap_guarded = partial(dynamo.observed, guard=guard)
-        make_wrapper = partial(_wrap_once, wrap_guarded, observer)
+        make_wrapper = partial(wrap_once, wrap_guarded, observer)
         self._wrap(target, make_wrapper, on)
 
     def _wrap(self, target: str, make: Callable[[Any], Any], on: object) -> None:
@@ -275,12 +207,12 @@ class Patches:
         The replacement may call what it has replaced, so their hooks must tolerate being nested in themselves.
         """
         for target, make in self._wrappers:
-            if is_wanted(target) and inspect.isfunction(_get(*_locate(self.module, target))):
+            if is_wanted(target) and inspect.isfunction(get_attribute(*locate(self.module, target))):
                 self.replace(target, make)
 
     def on_lookup(self, target: str, choose: Callable[[Any], Any]) -> None:
         """Call `choose(method)` whenever the method is looked up. Unless it returns None, that is used instead."""
-        self.replace(target, partial(_WatchedMethod, choose))
+        self.replace(target, partial(WatchedMethod, choose))
 
     def replace(self, target: str, make: Callable[[Any], Any], *, on: object = None) -> None:
         """Replace the target with `make(original)`, which must hide itself from Dynamo.
@@ -291,38 +223,40 @@ class Patches:
         if not self.uses(target):
             return
         if on is None:
-            owner, name = _locate(self.module, target)
+            owner, name = locate(self.module, target)
         else:
             owner = on
             name = target.rpartition(".")[2]
 
-        original = _get(owner, name)
+        original = get_attribute(owner, name)
         if (replacement := make(original)) is original:
             return
         self._set(owner, name, replacement)
-
-        # Replace the copies that `from module import name` has made.
         if on is None and isinstance(owner, ModuleType) and callable(original):
-            for module_name, module in list(sys.modules.items()):
-                if type(module) is not ModuleType or module.__dict__.get(name) is not original:
-                    continue
-                # Built-in modules, such as `posix` behind `os`, keep the original. This slow test comes last.
-                if module_name not in sys.builtin_module_names:
-                    self._set(module, name, replacement)
+            self._replace_imported_copies(name, original, replacement)
+
+    def _replace_imported_copies(self, name: str, original: object, replacement: object) -> None:
+        """Replace a function in the modules that have run `from module import name`."""
+        for module_name, module in list(sys.modules.items()):
+            if type(module) is not ModuleType or module.__dict__.get(name) is not original:
+                continue
+            # Built-in modules, such as `posix` behind `os`, keep the original. This slow test comes last.
+            if module_name not in sys.builtin_module_names:
+                self._set(module, name, replacement)
 
     def _set(self, owner: Any, name: str, value: object) -> None:
         """Set an attribute, and record how `remove` can restore it."""
-        self._undo.append(partial(_restore, owner, name, value, vars(owner).get(name, _ABSENT)))
-        _store(owner, name, value)
+        self._undo.append(partial(restore_attribute, owner, name, value, vars(owner).get(name, ABSENT)))
+        store_attribute(owner, name, value)
 
-    def listen(self, listener: _AuditListener) -> None:
+    def listen(self, listener: audit_events.Listener) -> None:
         """Call `listener(event, arguments)` before each audited operation of this feature."""
-        self._undo += [_listen(event, listener) for event in self.targets(Kind.AUDIT)]
+        self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
 
     def on_step(self, target: str, listener: optimizer_steps.Listener, *, after_closure: bool = False) -> None:
         """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
         if self.uses(target):
-            register = _get(*_locate(self.module, target))
+            register = get_attribute(*locate(self.module, target))
             self._undo.append(optimizer_steps.listen(target, register, listener, after_closure=after_closure))
 
     def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
@@ -339,46 +273,3 @@ class Patches:
         self._wrappers.clear()
         while self._undo:
             self._undo.pop()()
-
-
-def _wrap_once(wrap: Callable[[Any, Any], Any], hook: Callable[..., Any], original: Any) -> Any:
-    """Return `wrap(original, hook)`, or `original` itself if it is a wrapper that already contains this hook."""
-    contained_hooks = getattr(original, _WRAPPERS, ())
-    if hook in contained_hooks:
-        return original
-    hooked = wrap(original, hook)
-    setattr(hooked, _WRAPPERS, (*contained_hooks, hook))
-    return hooked
-
-
-def _store(owner: Any, name: str, value: object) -> None:
-    if isinstance(owner, type):
-        setattr(owner, name, value)
-    else:
-        vars(owner)[name] = value  # a DataLoader's __setattr__ refuses a new sampler
-
-
-def _restore(owner: Any, name: str, ours: object, previous: object) -> None:
-    if vars(owner).get(name, _ABSENT) is not ours:
-        return
-    if previous is _ABSENT:
-        delattr(owner, name)
-    else:
-        _store(owner, name, previous)
-
-
-def _listen(event: str, listener: _AuditListener) -> Callable[[], None]:
-    """Call `listener` before each such operation. Returns a function that ends this."""
-    if not _audit_listeners:
-        sys.addaudithook(_dispatch)  # just one: a hook slows down every audited operation, and cannot be removed
-    listeners = _audit_listeners.setdefault(event, [])
-    hidden_listener = dynamo.hidden(listener)
-    listeners.append(hidden_listener)
-    return lambda: listeners.remove(hidden_listener)
-
-
-@dynamo.skipped
-def _dispatch(event: str, args: tuple[Any, ...]) -> None:
-    if _audit_listeners and event in _audit_listeners:  # Python sets the global to None while it exits
-        for listener in _audit_listeners[event]:
-            listener(event, args)

@@ -2,7 +2,7 @@
 
 Ending a mere pause loses work, and waiting for a real hang loses time. An idle suspect therefore gets about as long as
 a restart would cost (`idle_patience_s`). One that shows work, or has stalled at that place before, gets the collective
-timeout (`full_patience_s`). job/recovery/faults.py chooses between the two, and sets the timer.
+timeout (`full_patience_s`). job/incidents/suspicions.py chooses between the two, and sets the timer.
 
 The branches for a policy before V2 exist only to replay the journals of zrun 0.1.0.
 """

@@ -15,6 +15,8 @@ which `update_verdict` computes from the evidence so far.
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.incidents.diagnosis import PEER_LOST, update_verdict
+from zrun.decisions.job.incidents.evidence import SETTLE, is_evidence_complete
 from zrun.decisions.job.membership.exclusion import exclude
 from zrun.decisions.job.membership.node_faults import request_node_check, strike_nodes
 from zrun.decisions.job.membership.nodes import all_down, describe_active_nodes, members, unhealthy_members
@@ -30,7 +32,6 @@ from zrun.decisions.job.recovery.bad_data import (
 )
 from zrun.decisions.job.recovery.budgets import charge
 from zrun.decisions.job.recovery.decision import Decision
-from zrun.decisions.job.recovery.faults import PEER_LOST, SETTLE, is_evidence_complete, update_verdict
 from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.recovery.saved_work import describe_final_save

@@ -87,6 +87,7 @@ from zrun.decisions.job import commands, end, losses, persist, progress, risks, 
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
+from zrun.decisions.job.incidents import evidence, suspicions
 from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, reports, silence
 from zrun.decisions.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
 from zrun.decisions.job.membership.size import required_nodes
@@ -207,9 +208,9 @@ def _dispatch(context: EventContext, event: Event) -> str:
             if context.job.stage in LEAVING:
                 stop_hangs.handle_suspicion(context, event)
             else:
-                faults.handle_suspicion(context, event)
+                suspicions.handle_suspicion(context, event)
         case RollCalled():
-            faults.handle_roll_call(context, event)
+            evidence.handle_roll_call(context, event)
         case Suspended():
             running.handle_suspension(context, event)
 
@@ -321,7 +322,7 @@ def _handle_timer(context: EventContext, name: str) -> None:
         if context.job.stage in LEAVING:
             stop_hangs.handle_patience_expired(context)
         else:
-            faults.handle_patience_expired(context)
+            suspicions.handle_patience_expired(context)
     elif name == start.SHORTAGE:
         stop.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
     elif name == exclusion.READMIT:

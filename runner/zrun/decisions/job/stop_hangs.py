@@ -7,8 +7,9 @@ has a `stopped_at`, the ranks may be saving. From then on, only the stop's grace
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.incidents.evidence import SETTLE
 from zrun.decisions.job.membership.nodes import members
-from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, SETTLE, force_stop
+from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, force_stop
 from zrun.wire.order import End
 
 

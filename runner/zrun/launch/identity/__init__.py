@@ -9,6 +9,7 @@ differ, because nobody chooses them:
 - the time at which the command was given;
 - the name of a temporary file or folder, if its content is the same.
 
-reading.py finds those parts, variables.py names the variables that do not count, and values.py compares.
+reading.py finds those parts, with addresses.py and temporary_paths.py.
+variables.py names the variables that do not count, and values.py compares.
 old_records.py does the same for the runs of releases that recorded less.
 """

@@ -1,5 +1,9 @@
 """Compares a repeated launch with what its earlier runs have left.
 
+For any launch or resume:
+
+    saved_work.py     whether the run has anything to continue from
+
 For a job file (job_file.py):
 
     additions.py      whether other arguments or variables make it another training

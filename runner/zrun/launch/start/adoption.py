@@ -47,7 +47,7 @@ def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable
         # An attempt claims the directory before it saves, so the newest one may have no checkpoint.
         last_attempt = max([*claimed_by(directory), *(saved.attempt for saved in manifests)])
     except OSError:
-        return None  # reported by runs.check_checkpoints
+        return None  # reported by check_checkpoints
 
     folder = runs.make_folder(runs_dir, name, job)
     text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"

@@ -20,6 +20,7 @@ from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.choice import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
@@ -88,7 +89,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
 def _create_run(job_file: JobFile) -> RunFolder:
     spec = job_file.spec
     # None says that no run is continued, so any checkpoints in `checkpoint.dir` are those of another run.
-    runs.check_checkpoints(spec.checkpoint, spec.name, None, fresh=job_file.fresh)
+    check_checkpoints(spec.checkpoint, spec.name, None, fresh=job_file.fresh)
     folder = runs.make_folder(job_file.runs_dir, spec.name)
     check_plan(spec, folder, here=False)  # prints the warnings of `zrun plan`, without assuming this machine's memory
     return folder
@@ -98,7 +99,7 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     """Have the coordinator resume the run with the job file's current settings."""
     # A run that began with a seed stays seeded, or its random splits would change.
     spec = keep_seeding(job_file.spec, read_json(folder.spec_json))
-    runs.check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
+    check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
 

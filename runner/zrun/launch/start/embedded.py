@@ -29,7 +29,9 @@ from zrun.launch import runs, slurm_runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
+from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor import slurm_job
@@ -140,7 +142,7 @@ def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> N
     is_submitted_resume = submission is not None and bool(submission["resumed_spec"])
     # `--fresh` allows another run's checkpoints there. So does a resume, because its run may have begun with `--fresh`.
     allows_other_runs = origin.fresh or is_submitted_resume
-    runs.check_checkpoints(
+    check_checkpoints(
         spec.checkpoint,
         spec.name,
         choice.folder.job if choice.folder else None,
@@ -217,7 +219,7 @@ def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
     this run is new, so the heading does not call it new while one of them is unfinished.
     """
     if choice.folder is not None:
-        return "resuming" if runs.find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
+        return "resuming" if find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
     if spec.may_launch and not origin.fresh and has_unfinished_launch(origin.runs_dir, spec.name):
         return "running the command again"
     return "a new run"

@@ -28,6 +28,7 @@ from zrun.core.strings.formatting import format_list
 from zrun.launch import runs
 from zrun.launch.choice import RunChoice
 from zrun.launch.job_file import JobFile
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.embedded import announce_choice, create_run, unless_foreign
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
@@ -83,7 +84,7 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
         for job_file, choice in planned:
             announce_choice(choice)
             continued_job = choice.folder.job if choice.folder else None
-            runs.check_checkpoints(job_file.spec.checkpoint, job_file.spec.name, continued_job, fresh=job_file.fresh)
+            check_checkpoints(job_file.spec.checkpoint, job_file.spec.name, continued_job, fresh=job_file.fresh)
 
         script = _render(request)
         folders = [choice.folder or create_run(job_file.spec, job_file) for job_file, choice in planned]

@@ -16,7 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import CONTROL
-from zrun.launch import runs
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.spec.job import Checkpoint
 
 Captured = pytest.CaptureFixture[str]
@@ -104,19 +104,19 @@ def test_a_store_that_refuses_is_reported_with_a_hint(s3: S3Server, capsys: Capt
 def test_a_launch_asks_the_store_with_the_jobs_own_variables(lying: dict[int, dict[str, bytes]], s3: S3Server) -> None:
     there = Checkpoint(dir=URL)
     with pytest.raises(UsageError, match=f"checkpoint.dir {URL} holds checkpoints of toy, not of llama"):
-        runs.check_checkpoints(there, "llama", None, fresh=False, variables={})
-    runs.check_checkpoints(there, "llama", None, fresh=True, variables={})
-    runs.check_checkpoints(there, "toy", "gpt2-0000aa", fresh=False, variables={})
+        check_checkpoints(there, "llama", None, fresh=False, variables={})
+    check_checkpoints(there, "llama", None, fresh=True, variables={})
+    check_checkpoints(there, "toy", "gpt2-0000aa", fresh=False, variables={})
     with pytest.raises(UsageError, match="no bucket s3://not-there"):
-        runs.check_checkpoints(Checkpoint(dir="s3://not-there/x"), "a", None, fresh=True, variables={})
+        check_checkpoints(Checkpoint(dir="s3://not-there/x"), "a", None, fresh=True, variables={})
     s3.ask_for_credentials()
     with pytest.raises(UsageError, match="rejected the credentials") as caught:
-        runs.check_checkpoints(there, "toy", "gpt2-0000aa", fresh=False, variables={"AWS_ACCESS_KEY_ID": "typo"})
+        check_checkpoints(there, "toy", "gpt2-0000aa", fresh=False, variables={"AWS_ACCESS_KEY_ID": "typo"})
     assert "AWS_SECRET_ACCESS_KEY" in caught.value.hint
-    runs.check_checkpoints(there, "llama", None, fresh=False)  # a coordinator elsewhere asks it
+    check_checkpoints(there, "llama", None, fresh=False)  # a coordinator elsewhere asks it
 
 
 def test_the_store_check_leaves_no_objects(lying: dict[int, dict[str, bytes]]) -> None:
-    runs.check_checkpoints(Checkpoint(dir=URL), "toy", "gpt2-0000aa", fresh=False, variables={})
+    check_checkpoints(Checkpoint(dir=URL), "toy", "gpt2-0000aa", fresh=False, variables={})
     place = parse_location(URL)
     assert get_storage(place).files(place / CONTROL) == {}

@@ -6,6 +6,7 @@ the next attempt runs its set-up with the folder renamed.
 
 import sys
 import traceback
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -26,9 +27,9 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 FAILED: Final = "set-up-failed"
-"""An event in the *ledger*, the job's log of saves, with the `stage` and the `folders` for the next attempt.
+"""The event by which the *ledger*, the job's log of saves, records such an end.
 
-It has the `checkpoint` and the `arguments` that zrun had passed, if any, and may have the digest of the `error`.
+Its entry may have the `arguments` with which zrun had passed a checkpoint, and a digest of the `error`.
 """
 _AFTER_SET_UP: Final = frozenset({"stepped", "session", "training"})
 """The ledger events that show a completed set-up: a first step, or the start of a Session or a framework's training."""
@@ -72,7 +73,7 @@ class FailureExaminer:
         return error is None or not _is_outside(error)
 
     def had_nothing_to_do(self, progress: ScriptProgress) -> bool:
-        """A script may end well without a step, if its checkpoint is the last one or its training was finished."""
+        """Whether an end without a step may be fine: the script has loaded its checkpoint, or had finished training."""
         # A framework's training is logged as "training" when it begins, and as "trained" when it has finished.
         trainings = [entry["event"] for entry in self._entries if entry["event"] in {"training", "trained"}]
         return progress.has_resumed() or trainings[-1:] == ["trained"]
@@ -85,20 +86,7 @@ class FailureExaminer:
         `is_exit` says that the script has chosen to end, and `is_aside` that its folder is renamed already.
         """
         errors = [] if error is None else report.chain(error)
-        folders_in_error: frozenset[Path] = frozenset()
-        likely_outputs: frozenset[Path] = frozenset()
-        with suppress(OSError):  # a folder that cannot be checked is not moved
-            # Only the job's own folders may be renamed. Prefer those that the error names, and otherwise guess the
-            # output folder from the script's arguments.
-            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
-            folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
-            if not is_aside:
-                if not folders_in_error:
-                    likely_outputs = own_folders.likely(sys.argv[1:])
-                elif not self.has_passed_before:
-                    # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
-                    folders_in_error |= own_folders.likely(sys.argv[1:])
-
+        folders_in_error, likely_outputs = self._find_folders(errors, is_aside=is_aside)
         needs_files = self._needs_checkpoints_in_place()
         return SetUpFailure(
             named=folders_in_error,
@@ -106,10 +94,31 @@ class FailureExaminer:
             says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),
-            may_be_option=self._handover.has_another_value,
+            may_be_option=self._handover.trial.has_another_value,
             is_from_argument=error is not None and self._is_from_argument(error),
             needed=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
         )
+
+    def _find_folders(
+        self, errors: Iterable[BaseException], *, is_aside: bool
+    ) -> tuple[frozenset[Path], frozenset[Path]]:
+        """Return the folders that the errors name and, if there are none, a guess from the script's arguments.
+
+        Both hold only the job's own folders, because no others may be renamed.
+        """
+        folders_in_error: frozenset[Path] = frozenset()
+        likely_outputs: frozenset[Path] = frozenset()
+        with suppress(OSError):  # a folder that cannot be checked is not moved
+            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
+            folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
+            if is_aside:
+                return folders_in_error, likely_outputs
+            if not folders_in_error:
+                likely_outputs = own_folders.likely(sys.argv[1:])
+            elif not self.has_passed_before:
+                # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
+                folders_in_error |= own_folders.likely(sys.argv[1:])
+        return folders_in_error, likely_outputs
 
     def _needs_checkpoints_in_place(self) -> bool:
         """Whether a rename would lose the training, because only the script itself can find its checkpoint."""
@@ -133,9 +142,11 @@ class FailureExaminer:
         passed = self._handover.passed
         if passed is None:
             return False
-        arguments = self._handover.filled_arguments
+        arguments = self._handover.trial.filled_arguments
         errors_with_other_arguments = {
-            entry["error"] for entry in self.previous_failures if entry.get("arguments", arguments) != arguments
+            entry["error"]
+            for entry in self.previous_failures
+            if "arguments" in entry and entry["arguments"] != arguments
         }
         if errors_with_other_arguments:
             return own_errors.digest_of(error) not in errors_with_other_arguments
@@ -149,7 +160,8 @@ class FailureExaminer:
 def _is_outside(error: BaseException) -> bool:
     """Whether it comes from a device, an outage, or an exchange with other ranks."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
-    in_exchange = any(name.startswith(("torch.distributed", "torch.nn.parallel")) for name in modules[-1:])
+    raising_module = modules[-1] if modules else ""
+    in_exchange = raising_module.startswith(("torch.distributed", "torch.nn.parallel"))
     is_of_device = device_error_code(summary_of(error)) is not None
     return is_of_device or find_outage_of(error) is not None or (in_exchange and isinstance(error, RuntimeError))
 

@@ -248,7 +248,7 @@ class EarlierOutput:
             stage=next_state.stage,
             folders=folders,
             checkpoint=checkpoint,
-            arguments=self._handover.filled_arguments,
+            arguments=self._handover.trial.filled_arguments,
             error=None if error is None else own_errors.digest_of(error),
         )
 

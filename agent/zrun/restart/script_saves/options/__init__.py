@@ -1,1 +1,1 @@
-"""Recognizes a script's resume option, and lists the values that it may take."""
+"""Recognizes a script's resume option, lists the values that it may take, and tries them in turn."""

@@ -139,7 +139,7 @@ class Resumption:
             if self.workers_have_stepped():
                 return self._ended_after_workers(error, succeeded=succeeded)
             # A script that has read its checkpoint may end well, because no step was left.
-            return self._handover.refusal(error, has_read=self.has_resumed())
+            return self._handover.trial.refusal(error, has_read=self.has_resumed())
         except ResumeRiskError as risk:
             return risk
 
@@ -148,8 +148,8 @@ class Resumption:
             return None
         if succeeded:
             self._end_warm_up(DecisionPoint.END, comparable=True)
-        elif self._handover.has_another_value:  # the error may come from a load that follows the warm-up
-            return self._handover.refusal(error, has_read=False)
+        elif self._handover.trial.has_another_value:  # the error may come from a load that follows the warm-up
+            return self._handover.trial.refusal(error, has_read=False)
         return None
 
     def _end_warm_up(self, occasion: DecisionPoint, *, comparable: bool) -> None:
@@ -251,7 +251,7 @@ class Resumption:
         """Conclude for the workers, which do not see the end of the script."""
         ledger_events = self._evidence.events_of_attempt()
         if "option-failed" in ledger_events:  # the resume option that zrun filled in did not work in a worker
-            return self._handover.refusal(error, has_read=False)
+            return self._handover.trial.refusal(error, has_read=False)
         # Decide here only if no worker has read a checkpoint, or has already reported that it ignored one.
         if succeeded and self.awaits_read and ledger_events.isdisjoint({"read", "ignored"}):
             self._decide(DecisionPoint.END)
@@ -287,7 +287,7 @@ class Resumption:
                     owner = self.checkpoints[checkpoint].rank % self._rank.world_size
                     self._handle(events.CheckpointIgnored(checkpoint, occasion, is_own_file=owner == self._rank.rank))
             case actions.SeekAnotherWay(path):  # could a restart make the script load it?
-                refusal = self._output.refusal_of_start_over(path) or self._handover.refusal_of_ignored()
+                refusal = self._output.refusal_of_start_over(path) or self._handover.trial.refusal_of_ignored()
                 self._handle(events.StartOverAccepted(path) if refusal is None else events.StartOverRefused(refusal))
 
     def _carry_out(self, command: actions.Command) -> None:

@@ -14,7 +14,7 @@ from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
 from zrun.core.strings.secret_references import reveal_variables
-from zrun.launch import runs
+from zrun.launch.start.checkpoint_dir import check_checkpoints
 
 
 @click.command()
@@ -42,7 +42,7 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
         readable = [path for path in env_files if path.is_file()]  # a pipe is empty by now
         additions = JobInput.read(file, readable, overrides=overrides).additions(spec)
         resumed_job = JobFile(default_runs_folder(file.parent), spec, additions=additions).find_resumable()
-        runs.check_checkpoints(
+        check_checkpoints(
             spec.checkpoint,
             spec.name,
             resumed_job,

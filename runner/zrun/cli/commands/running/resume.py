@@ -8,7 +8,6 @@ The Target is the job that the user has named. Its `coordinator` is set only for
 """
 
 import shlex
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,30 +19,31 @@ from zrun.cli.commands.running.launch import resolve_signals
 from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import restore_backend
 from zrun.cli.launcher.follow import Viewer
+from zrun.cli.launcher.resume_checks import check_not_held, check_resumable
 from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
-from zrun.client.lookup import Target, coordinator_responds, is_supervised, read_json
+from zrun.client.lookup import Target, read_json
 from zrun.client.resume_hints import repeat_batch_script
 from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
 from zrun.core import env
-from zrun.core.errors import NotFoundError, UsageError, ZrunError
+from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files
 from zrun.core.resume_advice import TYPED, repeat_command, spell_out
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
-from zrun.formats.checkpoint.directory import scan
 from zrun.launch import command_record, launch_environment, runs, slurm_runs
 from zrun.launch.choice import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
+from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start.continued import prepare_resume
 from zrun.launch.start.embedded import make_starter
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
@@ -79,10 +79,7 @@ def resume(
 
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
-        options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
-        with target.client() as client:
-            secret_names = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
-            client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(secret_names))})
+        _ask_coordinator(target, allow_changed, rollback)
         return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
 
     # If the run cannot be resumed from here, the error suggests another command, with these flags.
@@ -109,6 +106,14 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
     return Target(enclosing_run.job, read_spec(enclosing_run)["name"], enclosing_run)
 
 
+def _ask_coordinator(target: Target, allow_changed: tuple[str, ...], rollback: dict[str, Any]) -> None:
+    """Ask a standing coordinator to resume its job, with this shell's values of the secrets."""
+    options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
+    with target.client() as client:
+        secret_names = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
+        client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(secret_names))})
+
+
 def _secrets_in(target: Target) -> list[str]:
     """Return the secret names from the local run directory. This shell's values replace the coordinator's."""
     stored_spec = read_json(target.folder.spec_json) if target.folder else {}
@@ -127,19 +132,87 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
     return {**spec, "allow_changed": list(allow_changed)} if allow_changed else spec
 
 
-def _more_steps_hint(folder: RunFolder, spec: StoredSpec) -> str:
-    """Explain how to train a succeeded job for more steps."""
-    directory = parse_location(spec["checkpoint"]["dir"], folder.root)
-    hint = f"{'the same command' if spec['torchrun'] else '`zrun launch`'} starts a new run"
-    with suppress(OSError, ZrunError):
-        # A fingerprint with `training` is of Trainer or Lightning, which ignore `checkpoint.resume`.
-        if any(
-            checkpoint.manifest and "training" not in checkpoint.manifest.fingerprint
-            for checkpoint in scan(directory, tensors=False)
-        ):
-            more = f"--set checkpoint.resume={shlex.quote(str(directory))} --allow-changed total_steps"
-            return f"{hint}; to train further from this one, add {more}"
-    return f"{hint}; to train further, have the script load its own last checkpoint"
+def _resume_embedded(
+    target: Target,
+    allow_changed: tuple[str, ...],
+    rollback: dict[str, Any],
+    repeated_flags: str,
+    *,
+    detach: bool,
+    as_json: bool,
+) -> int:
+    """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
+    folder = target.folder
+    spec_json = _read_spec(target, allow_changed)
+    stored = decode(StoredSpec, spec_json)
+    assert folder is not None
+    check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
+    check_resumable(target, folder, stored, rolls_back=bool(rollback))
+
+    # The run was last in a batch job, and this command is outside any allocation.
+    if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
+        from zrun.cli.launcher.slurm import follow
+
+        _submit_again(target, spec_from_dict(spec_json), rollback)
+        return follow([folder], detach=detach, as_json=as_json)
+
+    backend = _prepare_here(target, folder, spec_json, rollback, repeated_flags)
+    description = describe_resume(find_saved_work(folder), f" in {folder.root}")
+    console.say(f"zrun: {target.job}: {description}")
+    if backend.port:  # each node has joined at this port, with a command of its own
+        console.say("zrun: waiting for the other nodes; run their original commands again")
+    code = Viewer(
+        target,
+        owner=True,
+        preempt_signals=resolve_signals(stored["preempt"]["signals"]),
+        passed_signals=to_numbers(stored["torchrun"]["signals"] if stored["torchrun"] else ()),
+        term_stops=backend.term_stops,
+        as_json=as_json,
+        detach=detach,
+        continued=True,
+        start=make_starter(folder, begun=lambda: None),
+    ).run()
+    if read_state(folder) == JobState.SUCCEEDED:
+        # The record beside the checkpoints must not lead a later command to this finished run.
+        command_record.withdraw(folder)
+    return code
+
+
+def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> None:
+    from zrun.launch.start.slurm import resubmit
+
+    folder = target.local_folder()
+    submission = slurm_record.read_submission(folder)
+    if submission is None:
+        why = f"{target.job} ran in a batch script that zrun has not submitted"
+        raise UsageError(why, repeat_batch_script(target.job))
+
+    runs.check_secrets(spec.secret_names)
+    with runs.launch_lock(folder.root.parent):
+        check_not_held(target)  # another command may have been faster
+        if read_state(folder):
+            console.say(f"zrun: {target.job}: {describe_resume(find_saved_work(folder))}")
+        resubmit(folder, submission, spec, rollback, find_executable())
+
+
+def _prepare_here(
+    target: Target, folder: RunFolder, spec_json: dict[str, Any], rollback: dict[str, Any], repeated_flags: str
+) -> Backend:
+    """Prepare the run directory for a supervisor on this machine. Return the Backend, which says how agents start."""
+    slurm_runs.check_not_stopped(folder)
+    backend = restore_backend(folder)
+    runs.check_secrets(spec_from_dict(spec_json).secret_names)
+    _restore_environment(folder, spec_from_dict(spec_json), repeated_flags)
+    inherited.print_warnings(spec_json)
+
+    # If Slurm has killed the earlier ranks, the job is `fenced`, and need not wait for their leases to expire.
+    prepare_resume(folder, spec_json, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
+    runs.move_to_slurm_job(folder)
+    slurm_runs.begin(folder)
+    write_backend(folder, backend)
+    atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
+    registry.register(target.job, target.name, folder.root)
+    return backend
 
 
 def _restore_environment(folder: RunFolder, spec: JobSpec, repeated_flags: str) -> None:
@@ -161,103 +234,3 @@ def _restore_environment(folder: RunFolder, spec: JobSpec, repeated_flags: str) 
     if changed := command_record.changed_variables(folder, spec):
         names = format_list(changed, _MOST_NAMED)
         console.say(f"zrun: warning: {folder.job} was started with other values of {names}; it now gets this shell's")
-
-
-def _check_not_held(target: Target) -> None:
-    """Raise UsageError if a Slurm job may still continue the run, which is then *held*.
-
-    Inside an allocation, the narrower test `is_reserved` applies, so that it can take over from a job that is ending.
-    """
-    standing = slurm_queue.look_up(target.folder)
-    if standing is not None and (standing.is_reserved if slurm_job.from_env() else standing.is_held):
-        raise UsageError(f"{target.job} is live", target.resume_hint())
-
-
-def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> None:
-    from zrun.launch.start.slurm import resubmit
-
-    folder = target.local_folder()
-    submission = slurm_record.read_submission(folder)
-    if submission is None:
-        why = f"{target.job} ran in a batch script that zrun has not submitted"
-        raise UsageError(why, repeat_batch_script(target.job))
-
-    runs.check_secrets(spec.secret_names)
-    with runs.launch_lock(folder.root.parent):
-        _check_not_held(target)  # another command may have been faster
-        if read_state(folder):
-            console.say(f"zrun: {target.job}: {describe_resume(runs.find_saved_work(folder))}")
-        resubmit(folder, submission, spec, rollback, find_executable())
-
-
-def _resume_embedded(
-    target: Target,
-    allow_changed: tuple[str, ...],
-    rollback: dict[str, Any],
-    repeated_flags: str,
-    *,
-    detach: bool,
-    as_json: bool,
-) -> int:
-    """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
-    folder = target.folder
-    spec_json = _read_spec(target, allow_changed)
-    stored = decode(StoredSpec, spec_json)
-    assert folder is not None
-    check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
-
-    state = read_state(folder)
-    # Refuse a run that is still live or has nothing left to do. Even if its state is final or its coordinator is gone,
-    # Slurm may be about to continue it in another allocation.
-    if target.final() or not coordinator_responds(folder):
-        _check_not_held(target)
-    if state == JobState.SUCCEEDED and not rollback:
-        raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
-    if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
-        if rollback:
-            hint = f"stop it first, with `zrun stop {target.job}`"
-        else:
-            hint = f"follow it with `zrun logs -f {target.job}`, or `zrun restart {target.job}`"
-        raise UsageError(f"{target.job} is live ({state})", hint)
-
-    # The run was last in a batch job, and this command is outside any allocation.
-    if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
-        from zrun.cli.launcher.slurm import follow
-
-        _submit_again(target, spec_from_dict(spec_json), rollback)
-        return follow([folder], detach=detach, as_json=as_json)
-
-    # Resume on this machine. First make the remaining checks, and then prepare the run directory.
-    slurm_runs.check_not_stopped(folder)
-    backend = restore_backend(folder)
-    runs.check_secrets(spec_from_dict(spec_json).secret_names)
-    _restore_environment(folder, spec_from_dict(spec_json), repeated_flags)
-    inherited.print_warnings(spec_json)
-
-    # If Slurm has killed the earlier ranks, the job is `fenced`, and need not wait for their leases to expire.
-    prepare_resume(folder, spec_json, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
-    runs.move_to_slurm_job(folder)
-    slurm_runs.begin(folder)
-    write_backend(folder, backend)
-    atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
-    registry.register(target.job, target.name, folder.root)
-
-    description = describe_resume(runs.find_saved_work(folder), f" in {folder.root}")
-    console.say(f"zrun: {target.job}: {description}")
-    if backend.port:  # each node has joined at this port, with a command of its own
-        console.say("zrun: waiting for the other nodes; run their original commands again")
-    code = Viewer(
-        target,
-        owner=True,
-        preempt_signals=resolve_signals(stored["preempt"]["signals"]),
-        passed_signals=to_numbers(stored["torchrun"]["signals"] if stored["torchrun"] else ()),
-        term_stops=backend.term_stops,
-        as_json=as_json,
-        detach=detach,
-        continued=True,
-        start=make_starter(folder, begun=lambda: None),
-    ).run()
-    if read_state(folder) == JobState.SUCCEEDED:
-        # The record beside the checkpoints must not lead a later command to this finished run.
-        command_record.withdraw(folder)
-    return code

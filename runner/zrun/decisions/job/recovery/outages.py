@@ -1,6 +1,6 @@
 """Waits out an outage: the job tries again with a growing delay, and the failures count against nothing.
 
-An *outage* is a failure of something outside the job, such as its storage or a data server. faults.py recognizes one
+An *outage* is a failure of something outside the job, such as its storage or a data server. diagnosis.py recognizes one
 with `attribute_to_outage`, and restart_policy.py then asks `decide_wait`. By default, the next try comes after 2 s at
 first, after 20 s once the outage has lasted a minute, and never later than after 120 s.
 

@@ -1,0 +1,68 @@
+"""Ends processes that *linger*: all scripts have finished, but these stay alive and show no work.
+
+After `exit_s`, the job's `watchdog.exit`, the agent dumps their stacks and then kills them.
+"""
+
+from typing import Final
+
+from zrun.agent.decisions.actions import Collect
+from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
+from zrun.core.diagnosis.error_codes import LINGERING_MARKER
+from zrun.core.strings.formatting import format_ranks
+from zrun.decisions.hang.timeouts import EXIT_S
+
+EVIDENCE_S: Final = 4.0
+"""How long the kill of a lingering process waits for its stacks."""
+
+
+def drive_lingering(state: NodeState) -> None:
+    record = state.record
+    kill_at = linger_at(state)
+    if kill_at is not None and state.now >= kill_at:
+        _end_lingering(state)
+    elif kill_at is not None and not record.linger_dump_requested:
+        _warn_of_lingering(state, idle_since=kill_at - state.exit_s)
+
+
+def linger_at(state: NodeState) -> float | None:
+    """Return when to kill processes that outlive their scripts: once none has shown work for the exit timeout."""
+    record = state.record
+    if state.doing not in ACTIVE_STATES or record.killing or not record.living or not record.all_seen:
+        return None
+    # Every script must have succeeded, whether its process is gone (`finished`) or not yet (only `finished_at`).
+    if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
+        return None
+
+    idle_since = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
+    idle_since = max(idle_since, *(worker.worked_at for worker in record.living))
+    deadline = idle_since + state.exit_s
+    awaits_stacks = record.linger_dump_requested and not record.linger_dump_done
+    return deadline + EVIDENCE_S if awaits_stacks else deadline
+
+
+def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
+    """If the job waits longer for idle ranks than the default, EXIT_S, explain the wait once that time has passed."""
+    record = state.record
+    if state.now >= idle_since + EXIT_S:
+        record.warn(
+            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
+            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+        )
+
+
+def _end_lingering(state: NodeState) -> None:
+    """Ask for the lingering processes' stacks on the first call, and kill them on the next."""
+    record = state.record
+    if not record.linger_dump_requested:
+        record.linger_dump_requested = True
+        # 0 means that these stacks belong to no incident.
+        state.out.append(Collect(0, "the script finished but the process did not exit"))
+        return
+
+    for worker in record.living:
+        worker.lingered = True
+        record.warn(
+            f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished, and showed no work; "
+            "killed"
+        )
+    state.kill("the script finished but its processes did not exit")

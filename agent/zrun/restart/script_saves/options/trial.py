@@ -1,0 +1,164 @@
+"""Tries one value for the script's resume option in each attempt, and judges whether the script has accepted it.
+
+zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So values.py lists candidates.
+If the script does not resume with one, the attempt ends with a *refusal*, an error that has zrun restart it with the
+next value. That attempt learns the outcome from the `entries` of the *ledger*, the job's log of saves.
+"""
+
+import re
+from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.errors import ZrunError, message_of
+from zrun.core.ipc.heartbeat import Flag
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.restart.script_saves.latest import Checkpoint
+from zrun.restart.script_saves.option_tries import Try, next_try
+from zrun.restart.script_saves.options import outcomes
+from zrun.watch.errors.outages import find_outage_of
+from zrun.watch.rank.context import RankContext
+
+NOT_THE_SCRIPTS_FAULT: Final = re.compile(
+    r"gloo|nccl|^Dist\w+Error|connection|timed out|cuda error|terminated with signal", re.IGNORECASE
+)
+"""Matches errors of the network, a device or a signal, which say nothing about the value of the option."""
+STATE_GAVE_WAY: Final = "state-gave-way"
+"""A ledger event: zrun has not restored its state, so that the next attempt is given a newer save of the script."""
+OPTION_GIVEN_UP: Final = "option-given-up"
+"""A ledger event: the script has accepted no value for its option, and the job goes on without that save."""
+
+
+class OptionTrial:
+    """The value that this attempt passes.
+
+    `choose` and `begin` are called while the script parses its arguments. Later, `refusal` is called if the script ends
+    without a step, or `refusal_of_ignored` if it trains without loading.
+    """
+
+    def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry]) -> None:
+        self._rank = rank
+        self._ledger = ledger
+        self._entries = entries
+        self._filled = ""
+        """The option as zrun has filled it in, such as `--resume out/last.pt`. Empty if it has not, or that has failed.
+        """
+        self._checkpoint: Checkpoint | None = None
+        """The checkpoint for which that value stands."""
+        self._try = Try(0, last=True)
+        """Which candidate value this attempt passes, and whether it is the last one to try. `choose` sets it."""
+        self._count = 0
+        """The number of candidate values."""
+
+    def choose(self, count: int) -> int:
+        """Return the index of the candidate value that this attempt passes, out of `count`.
+
+        A value that has worked is kept, and a refused one gives way to the next.
+        """
+        self._try = next_try(outcomes.of_earlier_tries(self._entries, self._rank.attempt), count)
+        self._count = count
+        return self._try.value
+
+    def begin(self, arguments: str, checkpoint: Checkpoint) -> None:
+        """Note that the script's resume option now has `arguments`, which stand for `checkpoint`."""
+        if self._rank.rank == 0 and arguments != self._filled:
+            self._rank.say(f"restarting with {arguments}, the script's own resume option")
+            self._ledger.append(outcomes.FILLED, cause=env.get(env.RESTART_CAUSE))
+        self._checkpoint = checkpoint
+        self._filled = arguments
+
+    def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
+        """The script has ended before its first step. Return the error to report if the option may be the cause.
+
+        `has_read` says whether the script has read the checkpoint.
+        """
+        if not self._filled or self._was_stopped(error) or isinstance(error, ResumeRiskError):
+            return None
+
+        if error is None or (isinstance(error, SystemExit) and not error.code):
+            if has_read:  # it has ended well, because no step was left
+                return None
+            outcome = "it ended without reading the checkpoint"
+        else:
+            outcome = f"{type(error).__name__}: {message_of(error)}"
+
+        is_outage = error is not None and find_outage_of(error) is not None
+        if is_outage or NOT_THE_SCRIPTS_FAULT.search(outcome):
+            return None
+        return self._refuse(ZrunError, outcome, has_read=has_read)
+
+    def _was_stopped(self, error: BaseException | None) -> bool:
+        """Whether the script has ended because of Ctrl-C, or has exited after it was asked to stop."""
+        if isinstance(error, KeyboardInterrupt):
+            return True
+        heartbeat = self._rank.heartbeat
+        has_seen_sigterm = heartbeat is not None and heartbeat.has_flag(Flag.TERM_SEEN)
+        is_stop_requested = self._rank.stop_request() is not None or has_seen_sigterm
+        return is_stop_requested and isinstance(error, SystemExit | None)
+
+    @property
+    def filled_arguments(self) -> str:
+        """The resume option as zrun has filled it in, or ""."""
+        return self._filled
+
+    @property
+    def has_another_value(self) -> bool:
+        """Whether zrun has filled in the option, and a restart could try another value."""
+        return bool(self._filled) and self._count > 1 and not self._try.last
+
+    def refusal_of_ignored(self) -> ZrunError | None:
+        """The script trains without its checkpoint. Return the error to raise if another value may make it load."""
+        if not self.has_another_value:
+            return None
+        return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
+
+    def _refuse(self, error_class: type[ZrunError], outcome: str, *, has_read: bool = False) -> ZrunError:
+        """Record that this value has failed, and return the error that ends the attempt.
+
+        After the last value, a job falls back to zrun's state, or starts over if the save lacks the optimizer's state.
+        Otherwise it fails, and keeps its checkpoint.
+        """
+        can_go_on = self._can_fall_back_to_state() or (self._checkpoint is not None and self._checkpoint.is_export)
+        is_final = self._try.last and not can_go_on
+        summary = f"the script did not resume with {self._filled}"
+        if has_read:  # the error may come from the load, or be a bug of the code that follows it
+            summary = f"with {self._filled}, the script read its checkpoint but took no step"
+        error = error_class(f"{summary}: {outcome}", self._ask_for_arguments() if is_final else "")
+        error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
+
+        if self._try.last and can_go_on:
+            self._ledger.append(OPTION_GIVEN_UP)
+        self._ledger.append(outcomes.FAILED)
+        self._filled = ""
+        return error
+
+    def _can_fall_back_to_state(self) -> bool:
+        """Whether the job can fall back to zrun's own state.
+
+        Say that zrun's state is of step 90, and the script's save of step 100. Attempt 2 then leaves the state unused,
+        and records STATE_GAVE_WAY. In attempt 5, the state is still good if attempts 3 and 4 have both failed to load
+        the save, so that neither has trained on from it.
+        """
+        gave_way_in = [entry["attempt"] for entry in self._entries if entry["event"] == STATE_GAVE_WAY]
+        failed_attempts = {entry["attempt"] for entry in self._entries if entry["event"] == outcomes.FAILED}
+        return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
+
+    def _ask_for_arguments(self) -> str:
+        """Give no example, because every value that zrun can think of has failed."""
+        setting = "--restart-args" if self._rank.settings.torchrun_form else "restart.args"
+        path = self._checkpoint.path if self._checkpoint is not None else "the checkpoint"
+        return (
+            "Fix the error if it is the script's own. Otherwise give the arguments with which the script resumes in "
+            f"{setting}, where {{checkpoint}} stands for {path}."
+        )
+
+    def for_worker(self) -> dict[str, Any]:
+        """Return the trial's state, for `adopt` in a process that the script starts."""
+        return {"_filled": self._filled, "_try": self._try, "_count": self._count}
+
+    def adopt(self, inherited: dict[str, Any], checkpoint: Checkpoint | None) -> None:
+        self._filled = inherited["_filled"]
+        self._try = inherited["_try"]
+        self._count = inherited["_count"]
+        self._checkpoint = checkpoint

@@ -1,0 +1,196 @@
+"""Gives an incident its *verdict*, which names the root cause, and its one-line headline.
+
+`confirm_incident` forms the first verdict when the attempt fails, and `update_verdict` forms it again whenever evidence
+arrives. Both ask root_cause/verdict.py, and refine its answer with what the job knows.
+
+The evidence is the ranks' `failures`, the `lost_nodes`, the hang detector's report (`suspected`), and the *roll call*
+(`roll`), which says where each rank was in its collectives.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.states import FaultClass
+from zrun.core.strings.formatting import format_duration
+from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership.nodes import unhealthy_members
+from zrun.decisions.job.membership.placement import WORKLOAD
+from zrun.decisions.job.recovery.container_oom import attribute_to_container_oom
+from zrun.decisions.job.recovery.outages import attribute_to_outage
+from zrun.decisions.job.recovery.restart_rules import first_match
+from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits
+from zrun.decisions.root_cause.growth import attribute_to_growth
+from zrun.decisions.root_cause.hardware import attribute_to_hardware
+from zrun.decisions.root_cause.own_exit import attribute_to_exit
+from zrun.decisions.root_cause.refusal import attribute_to_refusal
+from zrun.decisions.root_cause.verdict import Verdict, find_root_cause
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.account import IDLE_PAUSE_S
+
+PEER_LOST: Final = "a rank lost contact with a peer"
+"""The headline while a symptom is all that is known. A dead node takes seconds longer to prove."""
+
+
+def current_incident(job: Job) -> Incident | None:
+    incident = job.open_incident
+    return incident if incident is not None and incident.attempt == job.attempt else None
+
+
+def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_node: str, summary: str) -> Incident:
+    """Open an incident for a certain fault, or turn the suspicion into one. `summary` is the fallback headline."""
+    incident = current_incident(context.job)
+    suspicion = incident.suspected if incident is not None else None
+    if incident is not None and incident.suspicion:
+        incident.stood_s = context.now - incident.opened_at
+
+    lost_nodes = [lost_node] if lost_node else []
+    verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
+    verdict = _reclassify(context.job, verdict, lost_nodes, failures)
+    verdict = attribute_to_paths(verdict, failures, suspicion, None)  # the ranks may have run different code
+    has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
+    headline = summary if summary and not has_cause else _headline(context.job, verdict)
+
+    if incident is None:
+        incident = context.open_incident(verdict.fault, headline)
+    incident.suspicion = False
+    incident.fault = verdict.fault
+    incident.headline = headline
+    incident.verdict = verdict
+    incident.failures = list(failures)
+    incident.lost_nodes = lost_nodes
+    context.update_incident(incident)
+    return incident
+
+
+def update_verdict(context: EventContext) -> None:
+    """Recompute the incident's verdict from all current evidence."""
+    incident = current_incident(context.job)
+    if incident is None or _is_planned_departure(incident):
+        return
+
+    failures = _failures_to_judge(context.job, incident)
+    verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
+    if verdict.fault is FaultClass.NODE and len(incident.lost_nodes) > 1 and lost_coordinator(context.job):
+        # Slurm's requeue also ends the agents of healthy nodes, and no coordinator has seen which one failed.
+        nodes = ", ".join(incident.lost_nodes)
+        verdict = replace(verdict, headline=f"the attempt on {nodes} was lost together with its coordinator")
+
+    verdict = _explain_roll_call(incident, verdict)
+    verdict = _explain_patience(incident, verdict)
+    verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
+    verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
+
+    if verdict != incident.verdict:
+        incident.verdict = verdict
+        incident.fault = verdict.fault
+        incident.headline = _headline(context.job, verdict)
+        context.update_incident(incident)
+        if context.job.stage is Stage.SETTLING:
+            context.set_reason(incident.headline)
+
+
+def _failures_to_judge(job: Job, incident: Incident) -> list[Failure]:
+    failures = incident.failures
+    # The surviving nodes have stopped their ranks for lack of a coordinator, which is no failure of theirs.
+    if incident.lost_nodes and lost_coordinator(job):
+        failures = [failure for failure in failures if failure.kind is not FailureKind.NODE]
+    # The roll call may show a rank that has exited early with code 0, which no agent has reported as a failure.
+    if incident.roll is not None and not incident.lost_nodes:
+        failures = [*failures, *find_unreported_exits(failures, incident.roll)]
+    return failures
+
+
+def _explain_roll_call(incident: Incident, verdict: Verdict) -> Verdict:
+    # `because` lists the verdict's reasons, the main one first. The roll call's reasons go right after that one, unless
+    # the suspicion itself has named the mismatched collectives.
+    names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
+    if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
+        return replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
+    return verdict
+
+
+def _is_planned_departure(incident: Incident) -> bool:
+    """Return whether a node's announced departure explains every failure in the incident."""
+    announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
+    # The weights from ECHO on are those of ranks that have only lost a peer, or that zrun has ended.
+    return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
+
+
+def _ran_before(job: Job) -> bool:
+    return any(attempt.started_at is not None for attempt in job.attempts)
+
+
+def lost_coordinator(job: Job) -> bool:
+    """Return whether the coordinator went down with a node. The others are then right to have stopped their ranks."""
+    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
+
+
+def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
+    """Name the setting that decided, since an idle rank may have been pausing on purpose."""
+    stall = incident.suspected
+    if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
+        return verdict
+    reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
+    return replace(verdict, because=(*verdict.because[:1], reason, *verdict.because[1:]))
+
+
+def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    """Refine a verdict with what the job knows beyond the failures, such as its history and its nodes' health.
+
+    Each `attribute_to_*` returns the verdict unchanged unless its cause applies. A job's `policy` is the version of
+    the rules by which its journal is replayed, and an older one lacks the later causes.
+    A *refusal* is an end that zrun's own code in a rank has chosen, and *growth* is a leak.
+    """
+    if job.policy >= Policy.V5:
+        verdict = attribute_to_refusal(verdict)
+    if job.policy >= Policy.V6 and job.spec is not None:
+        rule = first_match(job.spec.restart.rules, verdict)
+        if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
+            verdict = attribute_to_exit(verdict, job.spec)
+        verdict = attribute_to_outage(job, verdict, has_lost_node=bool(lost_nodes))
+    verdict = attribute_to_container_oom(job, verdict, lost_nodes)
+    verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
+    return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
+
+
+def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) -> Verdict:
+    """Reclassify the repeated loss of the same node as a membership fault.
+
+    Node losses are normally retried without limit, but a flapping node interrupts all others each time. Membership
+    faults have a limited budget, which progress refills like any other.
+    """
+    # Only this launch counts. `launched_after` is the number of attempts before it.
+    lost_earlier = {
+        node
+        for incident in job.incidents
+        if job.launched_after < incident.attempt < job.attempt
+        for node in incident.lost_nodes
+    }
+
+    lost_again = [node for node in lost_nodes if node in lost_earlier]
+    is_single_node = job.current is None or len(job.current.assignments) == 1
+    # A single node interrupts no other, so its losses stay unlimited. A Kubernetes pod's do not, because it may be
+    # killed for a sudden need of memory at the same point of each attempt, and would then restart forever.
+    is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
+    if verdict.fault is not FaultClass.NODE or (is_single_node and not is_pod) or not lost_again:
+        return verdict
+    because = f"{', '.join(lost_again)} was already lost and rejoined earlier in this launch"
+    return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
+
+
+def _headline(job: Job, verdict: Verdict) -> str:
+    """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
+    incident = current_incident(job)
+    # If zrun has waited long after the suspicion (`stood_s`), say how long the hang has lasted in all.
+    if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
+        lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
+        return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
+
+    is_symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
+    awaits_other_nodes = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
+    return PEER_LOST if is_symptom and awaits_other_nodes and not verdict.paths else verdict.headline
