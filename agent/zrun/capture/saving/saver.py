@@ -18,7 +18,7 @@ from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.train_state import TrainState
 from zrun.state.memory.account import time_to_earn
 from zrun.state.resume.state_sequence import StateSequence, Use
-from zrun.state.saves.state_saver import DiskPolicy
+from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.watch.guard import Guard
 from zrun.watch.rank import sigterm
 from zrun.watch.rank.context import RankContext
