@@ -25,8 +25,8 @@ from zrun.agent.host.nvml_reader import GpuReader
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
-from zrun.decisions.root_cause.verdict import find_root_cause
 from zrun.wire.report import GpuReading
 
 ENTRY = re.compile(r'\{Code: (\d+),.*ImmediateResolution: "(.*?)", InvestigatoryResolution: "(.*?)"')

@@ -27,7 +27,8 @@ from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint.manifest import without_rank
 from zrun.state.components.export_info import expand_shared, info_key
 from zrun.state.components.optimizer import PARTITION_BOUND
-from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError, describe_sources
+from zrun.state.tensors.rank_values import RANKS
+from zrun.state.tensors.reader import CheckpointReader, FrozenMissingError, describe_sources
 from zrun.state.tensors.values import decode
 
 _STAGE_SUFFIX: Final = re.compile(r"(:\d+)?:stage-\d+-of-\d+$")

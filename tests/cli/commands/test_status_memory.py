@@ -4,7 +4,8 @@ from tests.decisions.playbook import running
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.decisions.views.decoding import decode_status
-from zrun.decisions.views.status import LiveNode, job_view
+from zrun.decisions.views.nodes import LiveNode
+from zrun.decisions.views.status import job_view
 from zrun.wire.report import HeldMemory
 
 GIB = 1 << 30

@@ -8,7 +8,8 @@ from zrun.cli.output.verdict import format_verdict
 from zrun.core.ipc.time_account import SEES_READS, SEES_WAITS, Account
 from zrun.decisions.events import FindingReported
 from zrun.decisions.views.decoding import decode_status
-from zrun.decisions.views.status import LiveNode, job_view
+from zrun.decisions.views.nodes import LiveNode
+from zrun.decisions.views.status import job_view
 from zrun.wire.findings import Finding
 
 TEXT = "ranks wait for data 88% of the time (train.py:31, num_workers=0)"

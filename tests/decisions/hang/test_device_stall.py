@@ -8,7 +8,7 @@ from tests.support.decisions.hangs import F, gone, row
 from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.decisions.hang.detector import HangDetector
-from zrun.decisions.root_cause.verdict import find_root_cause
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.spec.job import Watchdog
 
 EVERYONE = list(range(32))

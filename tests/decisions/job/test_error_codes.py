@@ -14,8 +14,8 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import CheckpointError, ZrunError
 from zrun.decisions.events import RankEnded
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
-from zrun.decisions.root_cause.verdict import find_root_cause
 from zrun.decisions.views.cache import attempt_summary
 from zrun.decisions.views.incidents import no_wall_clock
 from zrun.watch.errors.report import describe

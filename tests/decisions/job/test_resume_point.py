@@ -26,8 +26,9 @@ from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
+from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.resuming import resume_point_view
-from zrun.decisions.views.status import LiveNode, job_view, verdict_view
+from zrun.decisions.views.status import job_view, verdict_view
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.spec.job import Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave

@@ -20,7 +20,7 @@ from tests.decisions.playbook import (
 
 from zrun.core.states import JobState
 from zrun.decisions.job.membership.nodes import describe_stray_nodes, occupied_nodes
-from zrun.decisions.views.status import node_state
+from zrun.decisions.views.nodes import node_state
 from zrun.spec.job import JobSpec, Placement, Standby
 
 

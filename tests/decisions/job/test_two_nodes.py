@@ -32,7 +32,7 @@ from zrun.decisions.events import CoordinatorStarted, NodeSilent
 from zrun.decisions.job.launch_plan import build_launch_plan
 from zrun.decisions.job.membership.silence import RECONNECT_S, Silence, classify_silence
 from zrun.decisions.policy import CURRENT_POLICY
-from zrun.decisions.root_cause.verdict import find_root_cause
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import without_cause
 from zrun.decisions.views.decoding import decode_status

@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.classify import Weight, weigh
-from zrun.decisions.root_cause.verdict import Verdict, find_root_cause
+from zrun.decisions.root_cause.verdict import Verdict
 
 RECORDED = Path(__file__).resolve().parents[1] / "recorded"
 CRASH, HANG, OOM, DISK = FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, FaultClass.DISK

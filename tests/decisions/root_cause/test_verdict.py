@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
-from zrun.decisions.root_cause.verdict import find_root_cause
+from zrun.decisions.root_cause.choice import find_root_cause
 
 CLOSED = "[../third_party/gloo/gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:30127"
 RESET = "[../third_party/gloo/gloo/transport/tcp/pair.cc:534] Read error [127.0.0.1]:2271: Connection reset by peer"

@@ -3,7 +3,7 @@
 from zrun.core.ids import JobId
 from zrun.decisions.job.state import CheckpointRecord, Job
 from zrun.decisions.transitions import Stage
-from zrun.decisions.views.status import checkpoints_view
+from zrun.decisions.views.checkpoints import checkpoints_view
 
 
 def job(*steps: int) -> Job:

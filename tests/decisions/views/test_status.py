@@ -28,7 +28,8 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow
 from zrun.decisions.hang.timeouts import Limits
-from zrun.decisions.views.status import LiveNode, incident_view, job_summary, job_view, verdict_view
+from zrun.decisions.views.nodes import LiveNode
+from zrun.decisions.views.status import incident_view, job_summary, job_view, verdict_view
 from zrun.spec.job import Restart, Watchdog
 
 STATUS_KEYS = {

@@ -7,16 +7,8 @@ import pytest
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.events import DecisionPoint
-from zrun.restart.script_saves.resumption.machine import (
-    LOADED,
-    STEPPED,
-    TRANSITIONS,
-    UNDECIDED,
-    WARM_UP_STEPS,
-    ResumeMachine,
-    ResumeState,
-    Trigger,
-)
+from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS, ResumeMachine
+from zrun.restart.script_saves.resumption.states import LOADED, STEPPED, TRANSITIONS, UNDECIDED, ResumeState, Trigger
 from zrun.restart.verify.references import Reference
 from zrun.restart.verify.resume import Resume
 

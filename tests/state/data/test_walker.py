@@ -16,8 +16,9 @@ import torch
 from torch.utils.data import Sampler
 
 from zrun.state.data.generators import find_generators
+from zrun.state.data.object_access import attributes_of, set_attribute
 from zrun.state.data.sampler_state import SamplerState
-from zrun.state.data.walker import Walker, attributes_of, set_attribute
+from zrun.state.data.walker import Walker
 
 
 @dataclass(slots=True, frozen=True)

@@ -166,7 +166,7 @@ def test_shards_resume_on_any_number_of_ranks(tmp_path, base, on_ranks, after):
 def test_the_first_snapshot_waits_a_while_for_the_comparison_unless_an_interval_is_set(
     tmp_path, base, slots, monkeypatch, every, delay_s, early
 ):
-    monkeypatch.setattr("zrun.state.memory.memory_tier.FIRST_DELAY_S", delay_s)
+    monkeypatch.setattr("zrun.state.memory.base_model_wait.FIRST_DELAY_S", delay_s)
     compared = threading.Event()
     read = ModelFiles.read
     monkeypatch.setattr(ModelFiles, "read", lambda *given: read(*given) if compared.wait(60) else None)

@@ -19,9 +19,10 @@ from zrun.core.ipc.rows import pack_rows
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.views.dashboard import LiveReports, history_view, live_view
 from zrun.decisions.views.decoding import decode, decode_status
+from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.notifications import list_notifications
 from zrun.decisions.views.ranks import NodeRows
-from zrun.decisions.views.status import LiveNode, job_view, verdict_view
+from zrun.decisions.views.status import job_view, verdict_view
 
 
 def as_json(view):

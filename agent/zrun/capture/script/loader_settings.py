@@ -13,7 +13,8 @@ from typing import Any, Final
 from torch.utils.data import IterableDataset
 
 from zrun.state.audit.exemptions import Exemptions
-from zrun.state.data.walker import Walker, dict_of, set_attribute
+from zrun.state.data.object_access import dict_of, set_attribute
+from zrun.state.data.walker import Walker
 from zrun.watch.objects import digests
 
 _SETTINGS_DEPTH: Final = 3

@@ -12,7 +12,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from zrun.state.components import rng
-from zrun.state.data.passes import length_of
+from zrun.state.data.loader_parts import length_of
 from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader

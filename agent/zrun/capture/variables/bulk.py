@@ -16,7 +16,8 @@ import torch
 
 from zrun.capture.variables import atoms, parts
 from zrun.restart.models.checksums import checksums
-from zrun.state.data.walker import CONTAINERS, attributes_of, is_pure_python
+from zrun.state.data.object_access import attributes_of, is_pure_python
+from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects import digests
 
 LARGE_BYTES: Final = 1 << 20

@@ -23,7 +23,8 @@ from zrun.capture.script import frames
 from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables.views.services import is_plain_library, is_service
 from zrun.state.audit.exemptions import Exemptions
-from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, dict_of, is_generator, items_of
+from zrun.state.data.object_access import dict_of, items_of
+from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, is_generator
 from zrun.watch.objects import digests
 from zrun.watch.objects.digests import SCALARS
 

@@ -15,7 +15,8 @@ from typing import Any, Final
 import torch
 
 from zrun.capture.variables import atoms
-from zrun.state.data.walker import CONTAINERS, attributes_of
+from zrun.state.data.object_access import attributes_of
+from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects.digests import SCALARS, is_dense
 
 _BUILT_IN: Final = frozenset({list, tuple, dict})

@@ -22,7 +22,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf.namespaces import namespaces_with
 from zrun.integrations.hf.plan import Plan
 from zrun.restart.verify.results import Risk
-from zrun.state.data.passes import length_of
+from zrun.state.data.loader_parts import length_of
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.watch.rank.context import current_rank

@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 
 from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
-from zrun.state.data.passes import length_of
+from zrun.state.data.loader_parts import length_of
 from zrun.state.resize import dealing
 from zrun.state.resize.arithmetic import Batching
 from zrun.state.resize.resizer import Resizer

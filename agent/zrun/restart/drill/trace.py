@@ -7,8 +7,8 @@ with injected faults, and compares the traces. A trace has JSON lines, of which 
     {"losses_of": 7, "losses": {"loss": "0.25"}}    record_losses
     {"step": 7, "parts": {...}, "state": {...}}     record_step, once the step is complete
 
-zrun.drill.traces reads them. No tensor is read while `is_capturing()` a CUDA graph, which a wait for the device would
-break.
+zrun.drill.traces reads them. No tensor is read while a CUDA graph is being captured (`is_capturing`), because a wait
+for the device would break the capture.
 """
 
 import hashlib
@@ -20,15 +20,16 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from zrun.core import env
-from zrun.core.ipc.injected_faults import OTHER_UPDATE, UNTRAINED, Drill
+from zrun.core.ipc.injected_faults import UNTRAINED, Drill
 from zrun.core.lenient_json import parse_objects
 from zrun.formats.step_records import Part, StepRecord, StepWriter
-from zrun.restart.drill.weights import AllWeights, ModelDigest, digest_parameters, digest_state
+from zrun.restart.drill.updates import StepUpdates
+from zrun.restart.drill.weights import AllWeights, ModelDigest, digest_parameters
 from zrun.restart.models.byte_view import on_cpu, view_of
 from zrun.watch.guard import Guard
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.context import RankContext
-from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
+from zrun.watch.steps.optimizers import OptimizerSteps, is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
 _DIGEST: Final = "sha256"
@@ -51,10 +52,7 @@ class Trace:
 
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
-        self._updated: dict[str, Any] = {}
-        """The optimizers that have stepped within the current step, by the name of their state in the trace."""
-        self._completing_updates = 0
-        """How many of those optimizers can complete a step. In a GAN, zrun counts steps by only one of the two."""
+        self._updates = StepUpdates()
 
         self._weights = AllWeights()
         self._weights_guard = Guard("the drill's digest of the weights", rank.warn)
@@ -72,44 +70,23 @@ class Trace:
 
     def record_update(self, optimizer: Any) -> None:
         """Record the state and the learning rates before an `optimizer.step()`, unless that call does not train."""
-        if self._drill.steps and self._completed_step >= self._last_step > 0:
+        has_done_last_step = self._last_step > 0 and self._completed_step >= self._last_step
+        if self._drill.steps and has_done_last_step:
             self._wait_for_stop()
-        if not optimizer_steps_of(self._rank).is_real_update:
+        steps = optimizer_steps_of(self._rank)
+        if not steps.is_real_update:
             return
+
         self._weights.add_optimizer(optimizer)
-        self._state_guard.wrap(self._record_state)(optimizer)
+        self._state_guard.wrap(self._record_state)(optimizer, steps)
         rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
         if None not in rates and not is_capturing():
             self._rates.append(" ".join(repr(float(rate)) for rate in rates))
 
-    def _record_state(self, optimizer: Any) -> None:
-        """Record an optimizer's state, once per step. The first update that may end the step adds the weights."""
-        # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
-        only_creates_state = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
-        if is_capturing() or only_creates_state or any(optimizer is earlier for earlier in self._updated.values()):
-            return
-
-        # An optimizer's name must be the same in every attempt, so it cannot be its position in the step. Take a GAN
-        # that updates D and then G, where D's update completes the step. An attempt's first step is then [D], and
-        # later ones are [G, D]. So optimizers like G are numbered separately from those like D.
-        name = f"state of {type(optimizer).__name__}"
-        state: dict[str, str] = {}
-        if not optimizer_steps_of(self._rank).may_complete_step(optimizer):
-            other_updates = len(self._updated) - self._completing_updates
-            name += f" ({OTHER_UPDATE} {other_updates + 1})"
-        elif self._completing_updates == 0:
-            self._completing_updates = 1
-            state = digest_parameters(self._weights.take().values())
-        else:
-            self._completing_updates += 1
-            name += f" (update {self._completing_updates})"
-
-        self._updated[name] = optimizer
-        state[name] = digest_state(optimizer)
-        self._write({"before": training_of(self._rank).step + 1, "state": state})
-
-    def _digest_optimizers(self) -> dict[str, str]:
-        return {name: digest_state(optimizer) for name, optimizer in self._updated.items()}
+    def _record_state(self, optimizer: Any, steps: OptimizerSteps) -> None:
+        state = self._updates.add(optimizer, steps, self._weights)
+        if state is not None:
+            self._write({"before": training_of(self._rank).step + 1, "state": state})
 
     def record_metrics(self, metrics: Mapping[str, Any]) -> None:
         """Record a Session's metrics of the current step, using `repr` to preserve every bit."""
@@ -121,19 +98,22 @@ class Trace:
             self._write({"losses_of": step, "losses": {name: repr(value) for name, value in losses.items()}})
 
     def record_step(self, step: int, batch: str | None, *, session: bool) -> None:
-        """Call when a step is complete."""
+        """Write the line of a completed step. `session` says whether a Session runs the loop."""
         if not self._last_step and self._drill.steps:
             self._last_step = step + self._drill.steps - 1
 
         models = self._weights_guard.wrap(self._take_weights)(step) or {}
         # `prints` has two characters for each tensor, by which a comparison names the tensor that differs.
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
+
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed_step
         if counts_from_start_again and not session:
-            # The script may have resumed by itself. Its weights then show which step of the baseline this really is.
+            # The script may have resumed by itself. If its weights are now those of the baseline's step 41, then this
+            # is really step 41, and the offset is 40.
             self.offset = self._find_in_baseline(weights) - 1
         self._completed_step = step + self.offset
 
+        # The line consists of the step's "parts", and further details.
         record = StepRecord(self._completed_step)
         record.add(
             {
@@ -149,9 +129,9 @@ class Trace:
             }
         )
 
-        optimizer_digests = self._state_guard.wrap(self._digest_optimizers)() if models else None
-        line = {
-            "counted": step,
+        optimizer_digests = self._state_guard.wrap(self._updates.digest_optimizers)() if models else None
+        details = {
+            "counted": step,  # without the offset
             "session": session,
             "framework": training_of(self._rank).source is StepSource.FRAMEWORK,
             "metrics": {name: value for name, value in self._metrics.items() if "loss" not in name.lower()},
@@ -160,9 +140,8 @@ class Trace:
 
         self._metrics = {}
         self._rates = []
-        self._updated = {}
-        self._completing_updates = 0
-        self._write(record.to_line() | line)
+        self._updates = StepUpdates()
+        self._write(record.to_line() | details)
         # Usually `record_update` stops the rank before this step. It has not if zrun did not see the step's update.
         if self._drill.steps and self._completed_step > self._last_step:
             self._wait_for_stop()
@@ -182,7 +161,7 @@ class Trace:
 
     def _find_in_baseline(self, weights: Mapping[str, str]) -> int:
         """Return the first step of the undisturbed run that ended with these trained weights, or else 1."""
-        # Labels may differ, because only the first of several optimizers has stepped.
+        # Compare only the digests. The models' labels may differ while some of several optimizers have not stepped.
         trained = {digest for label, digest in weights.items() if not label.startswith(UNTRAINED)}
         if trained and self._drill.baseline:
             with suppress(OSError), self._drill.baseline_trace(self._rank.rank).open("rb") as lines:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from zrun.state.data.walker import is_pure_python
+from zrun.state.data.object_access import is_pure_python
 
 OBJECT: Final = "zrun:object"
 """[path, module, class, the names of its attributes]"""

@@ -21,8 +21,9 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from zrun.state.attributes.class_names import ClassNames, names_by_member, package_of
 from zrun.state.attributes.fingerprints import is_stateful, is_watched
 from zrun.state.audit.exemptions import Exemptions, declared_transient
+from zrun.state.data.object_access import attributes_of, is_pure_python
 from zrun.state.data.sampler_state import is_plain_data
-from zrun.state.data.walker import CONTAINERS, Found, Walker, attributes_of, is_generator, is_pure_python, may_hold
+from zrun.state.data.walker import CONTAINERS, Found, Walker, is_generator, may_hold
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import address
 from zrun.watch.process.own_modules import is_user_module

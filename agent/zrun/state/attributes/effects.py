@@ -26,7 +26,8 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.method_source import Method, MethodSource, chain_of, is_own, targets_of
-from zrun.state.data.walker import CONTAINERS, attributes_of, is_generator
+from zrun.state.data.object_access import attributes_of
+from zrun.state.data.walker import CONTAINERS, is_generator
 from zrun.watch.objects.digests import SCALARS, is_array
 from zrun.watch.process.own_modules import is_user_module
 

@@ -15,7 +15,8 @@ import torch
 from torch import nn
 
 from zrun.state.attributes.class_names import FRAMEWORKS, package_of
-from zrun.state.data.walker import CONTAINERS, Walker, attributes_of, is_generator, items_of, may_hold, members_of
+from zrun.state.data.object_access import attributes_of, items_of, members_of
+from zrun.state.data.walker import CONTAINERS, Walker, is_generator, may_hold
 from zrun.watch.objects import digests
 from zrun.watch.process.own_modules import is_user_module
 

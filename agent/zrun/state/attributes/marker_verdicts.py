@@ -13,7 +13,7 @@ from zrun.state.attributes.effects import Effects
 from zrun.state.attributes.markers import Verdict, judge_marker
 from zrun.state.attributes.method_source import MethodSource
 from zrun.state.attributes.records import are_equal, split_path
-from zrun.state.data.walker import attributes_of
+from zrun.state.data.object_access import attributes_of
 from zrun.watch.objects.digests import SCALARS
 
 IsSaved = Callable[[Any, str], bool]

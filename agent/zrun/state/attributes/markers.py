@@ -20,7 +20,7 @@ from zrun.state.attributes.method_source import (
     is_own,
     targets_of,
 )
-from zrun.state.data.walker import attributes_of
+from zrun.state.data.object_access import attributes_of
 
 _ORDERINGS: Final = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 

@@ -20,7 +20,8 @@ from zrun.state.attributes.attribute_values import CLOCK, DEFAULTDICT, OBJECT, S
 from zrun.state.attributes.attributes import owner_of
 from zrun.state.attributes.clocks import Clocks
 from zrun.state.attributes.survey import AttributeSurvey
-from zrun.state.data.walker import Found, attributes_of
+from zrun.state.data.object_access import attributes_of
+from zrun.state.data.walker import Found
 from zrun.watch.objects.digests import SCALARS
 
 _PLAIN_FACTORIES: Final = (None, int, float, str, list, dict, set)

@@ -32,7 +32,7 @@ from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unpacking import Unpacker
 from zrun.state.attributes.unsavable import HINT
 from zrun.state.data import generators
-from zrun.state.data.walker import attributes_of, set_attribute
+from zrun.state.data.object_access import attributes_of, set_attribute
 from zrun.watch.rank.context import current_rank
 
 _ABSENT: Final = "it does not exist when training begins"

@@ -12,7 +12,8 @@ from torch import nn
 
 from zrun.state.attributes.attributes import SELF, Attributes, metric_state_names, owner_of
 from zrun.state.attributes.fingerprints import Fingerprinter, is_stateful, is_watched
-from zrun.state.data.walker import CONTAINERS, Found, Walker, is_generator, items_of, may_hold
+from zrun.state.data.object_access import items_of
+from zrun.state.data.walker import CONTAINERS, Found, Walker, is_generator, may_hold
 from zrun.watch.process.own_modules import is_user_module
 
 _PROBED_ITEMS: Final = 256

@@ -14,7 +14,8 @@ from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.attributes.attribute_values import can_be_built
 from zrun.state.attributes.attributes import SELF, Attributes, owner_of
 from zrun.state.attributes.survey import AttributeSurvey
-from zrun.state.data.walker import Found, attributes_of
+from zrun.state.data.object_access import attributes_of
+from zrun.state.data.walker import Found
 from zrun.watch.rank.context import current_rank
 
 HINT: Final = (

@@ -3,7 +3,7 @@
 import re
 from typing import Any
 
-from zrun.state.data.walker import dict_of
+from zrun.state.data.object_access import dict_of
 from zrun.watch.rank.context import current_rank
 
 

@@ -26,8 +26,9 @@ from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.audit.exemptions import declared_transient
 from zrun.state.audit.usage import REFLECTION, code_of, usage_of
 from zrun.state.components.train_state import TrainState
+from zrun.state.data.object_access import attributes_of, members_of
 from zrun.state.data.sampler_state import has_state_dict, is_plain_data
-from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, attributes_of, is_generator, members_of
+from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, is_generator
 from zrun.watch.objects.digests import is_dense, sampled_digest, version_of
 from zrun.watch.objects.shards import address, is_wrapper
 from zrun.watch.process.own_modules import is_user_module

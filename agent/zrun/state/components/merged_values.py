@@ -15,7 +15,7 @@ from typing import Any
 from zrun.formats.checkpoint.manifest import HOLDERS
 from zrun.state.parts import Parts
 from zrun.state.tensors import placement
-from zrun.state.tensors.reader import RANKS
+from zrun.state.tensors.rank_values import RANKS
 
 Values = dict[str, Any]
 

@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from zrun.state.data.walker import Found, Walker, is_generator, items_of, members_of
+from zrun.state.data.object_access import items_of, members_of
+from zrun.state.data.walker import Found, Walker, is_generator
 from zrun.watch.objects.digests import is_array
 
 Seeder = Callable[[int], object]

@@ -1,9 +1,7 @@
-"""Reads one epoch of a script's own DataLoader, starting at any batch.
+"""Reads one epoch of a script's own DataLoader for a Session, starting at any batch.
 
-A read that a resume can skip to is seeded by its position, so it does not depend on the batches before it.
-
-Session reads through `IndexedPass`. The helpers before it, which find the DataLoader inside a wrapper, also serve the
-frameworks' loaders. A *quarantined* position is a batch that zrun skips, because it has made the job fail.
+To resume at batch 500, `IndexedPass` draws the sampler's order, and gives the loader only the indices from that batch
+on. Each read is seeded by its position, so batch 500 gets the same random numbers as if all before it had been read.
 """
 
 import threading
@@ -14,11 +12,10 @@ from dataclasses import dataclass
 from itertools import count, islice, tee
 from typing import Any, Final
 
-from torch.utils.data import DataLoader, IterableDataset
-
 from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.state.data.generators import find_seeders
+from zrun.state.data.loader_parts import layers, length_of, sampler_attribute, unwrap
 from zrun.state.data.sampler_swap import sampling_with
 from zrun.state.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, seed_sample
 from zrun.watch.objects.digests import sampled_digest
@@ -28,7 +25,6 @@ END: Final = object()
 _MAX_DRAWN_BATCHES: Final = 1_000_000
 """A longer sampler is treated as endless, and drawn in chunks."""
 _CHUNK: Final = 64
-_MAX_WRAPPERS: Final = 4
 _UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
 
 
@@ -38,6 +34,7 @@ class EpochPlan:
 
     start: int
     quarantined: frozenset[int]
+    """The positions to skip, because their batches have made the job fail."""
     seed: Callable[[int], int]
     """The seed for reading a position of a map-style dataset."""
     order_seeds: GlobalSeeds
@@ -46,45 +43,6 @@ class EpochPlan:
     """Called before the first read, with whether the order of the whole epoch has been drawn."""
     on_pass: Callable[[int, Any], None]
     """Called for each position, even if it is skipped, with its indices or, for a stream, its batch."""
-
-
-def length_of(value: Any) -> int | None:
-    try:
-        return len(value)
-    except (TypeError, NotImplementedError):
-        return None
-
-
-def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
-    """Return the wrappers around a loader, outermost first, and then the loader. Empty unless there is exactly one.
-
-    A wrapper is an iterable that holds the loader as an attribute, such as Fabric's or a prefetcher.
-    """
-    if isinstance(loader, DataLoader | IterableDataset):
-        return [loader]
-    if not depth or not hasattr(type(loader), "__iter__"):
-        return []
-
-    # A wrapper may also hold its loader's streamed dataset, which must not count as a second loader.
-    held = {
-        id(member): member
-        for member in getattr(loader, "__dict__", {}).values()
-        if not isinstance(member, IterableDataset)
-    }
-    chains = [inner for member in held.values() if (inner := layers(member, depth - 1))]
-    has_one_loader = len({id(chain[-1]) for chain in chains}) == 1
-    # The wrapper may hold both an inner wrapper and the loader itself. Only the longest chain has all the layers.
-    return [loader, *max(chains, key=len)] if has_one_loader else []
-
-
-def unwrap(loader: Any) -> Any:
-    """The DataLoader inside any wrappers, and inside one that Accelerate has prepared."""
-    inner = layers(loader)[-1]
-    return vars(inner).get("base_dataloader", inner)
-
-
-def sampler_attribute(loader: Any) -> str:
-    return "sampler" if loader.batch_sampler is None else "batch_sampler"
 
 
 class _LookAhead:
@@ -122,29 +80,24 @@ class _LookAhead:
 class IndexedPass:
     """One pass over a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
 
-    The first `read` starts the loader with the generator `_feed_indices` in the place of its sampler.
-
-    A wrapper around the loader may read ahead, also in a thread, but must yield one batch for each that it reads.
-    Such a wrapper may augment the batches too, so a batch is seeded twice:
-
-    1. `_feed_indices` seeds the dataset's read, or sends the seed to the worker, and queues the batch's position.
-    2. `_deliver`, a hook on torch's iterator, takes that position and seeds again as the wrapper receives the batch.
+    The script may pass a *wrapper* around its DataLoader, such as a prefetcher. That may read ahead, also in a thread,
+    but must yield one batch for each that it reads.
     """
 
     def __init__(self, loader: Any, plan: EpochPlan) -> None:
         self._loader = loader
-        self._base = unwrap(loader)
+        self._dataloader = unwrap(loader)
         self._plan = plan
-        self._sampler = getattr(self._base, sampler_attribute(self._base))
+        self._sampler = getattr(self._dataloader, sampler_attribute(self._dataloader))
         self._batches: Iterator[Any] | None = None
         self._look_ahead = _LookAhead()
         self._wrapper_name = type(loader).__name__ if len(layers(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._undelivered: deque[int] = deque()
-        """The positions that the wrapper has yet to receive."""
+        """The positions of the batches that the DataLoader has begun to read, and the wrapper has yet to receive."""
         self._is_feeding = False
         """The loader has begun to take its indices from `_feed_indices`."""
-        self._thread = threading.get_ident()
+        self._training_thread = threading.get_ident()
 
     @property
     def current(self) -> Any:
@@ -156,17 +109,12 @@ class IndexedPass:
         self._look_ahead.begin_read()
         delivery_hook = None
         if self._wrapper_name:
-            # `require` returns a `Patches` for this hook feature, and raises UsageError if the feature is off.
+            # Hook torch's iterator during this read, to see each batch that the wrapper takes from it.
+            # `require` raises UsageError if the user has disabled that hook.
             delivery_hook = require("session-loader")
-            delivery_hook.around("_BaseDataLoaderIter.__next__", self._deliver)
+            delivery_hook.around("_BaseDataLoaderIter.__next__", self._seed_for_wrapper)
         try:
-            if self._batches is None:
-                attribute = sampler_attribute(self._base)
-                with sampling_with(self._base, attribute, lambda: self._feed_indices(iter(self._sampler))):
-                    self._batches = iter(self._loader)
-                    batch = next(self._batches, END)  # Accelerate starts iterating only now
-            else:
-                batch = next(self._batches, END)
+            batch = self._start_and_read() if self._batches is None else next(self._batches, END)
         finally:
             if delivery_hook is not None:
                 delivery_hook.remove()
@@ -181,6 +129,13 @@ class IndexedPass:
         self._look_ahead.end_read()
         return batch
 
+    def _start_and_read(self) -> Any:
+        """Start the loader with `_feed_indices` in the place of its sampler, and return the first batch or END."""
+        attribute = sampler_attribute(self._dataloader)
+        with sampling_with(self._dataloader, attribute, lambda: self._feed_indices(iter(self._sampler))):
+            self._batches = iter(self._loader)
+            return next(self._batches, END)  # Accelerate starts iterating only now
+
     def has_next(self) -> bool:
         """Return whether a batch is left. If not, exhaust the loader, and raise UsageError if a wrapper has more."""
         if self._look_ahead.upcoming is None and self._batches is not None:
@@ -190,6 +145,7 @@ class IndexedPass:
         return self._look_ahead.upcoming is not None
 
     def state_dict(self) -> dict[str, Any]:
+        """Identify the next batch by its position and a digest of its indices."""
         if self._look_ahead.upcoming is None:
             return {"next": None}
         position, indices = self._look_ahead.upcoming
@@ -200,8 +156,8 @@ class IndexedPass:
 
     def _feed_indices(self, order: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch to the loader, and seed whichever process will read them."""
-        requests = self._look_ahead.split(self._remaining(order))
-        seeders = find_seeders(self._base.dataset, self._base.collate_fn)
+        requests = self._look_ahead.split(self._draw_remaining(order))
+        seeders = find_seeders(self._dataloader.dataset, self._dataloader.collate_fn)
         self._is_feeding = True
         self._undelivered.clear()
         self._look_ahead.begin_read()  # the first read is under way, and only now are its indices known
@@ -215,27 +171,15 @@ class IndexedPass:
             position, indices = request
             if self._wrapper_name and self._is_training_thread():
                 self._undelivered.append(position)
-            if self._base.num_workers:
+            if self._dataloader.num_workers:
                 # `own` also seeds the generators that belong to the worker's dataset and collate_fn.
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
-                continue
-            if self._is_training_thread():
-                seed_sample(self._plan.seed(position), seeders)
-            yield indices
+            else:
+                if self._is_training_thread():
+                    seed_sample(self._plan.seed(position), seeders)
+                yield indices
 
-    def _deliver(self, original: Callable[[Any], Any], batches: Any) -> Any:
-        """Seed each batch as the wrapper receives it, so that its augmentation does not depend on reading ahead."""
-        batch = original(batches)
-        if self._is_training_thread() and batches._dataset is self._base.dataset and self._undelivered:  # noqa: SLF001
-            # The negative position gives a seed that differs from those of the dataset's reads.
-            seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))
-        return batch
-
-    def _is_training_thread(self) -> bool:
-        """Only that thread may seed. Another would change the script's generators in the middle of a step."""
-        return threading.get_ident() == self._thread
-
-    def _remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
+    def _draw_remaining(self, order: Iterator[Any]) -> Iterator[tuple[int, Any]]:
         """Yield the position and the indices of each batch that is not skipped.
 
         The whole order is drawn at once, so that it depends neither on prefetching nor on the steps in between. An
@@ -261,6 +205,21 @@ class IndexedPass:
             plan.on_pass(position, indices)
             if position >= plan.start and position not in plan.quarantined:
                 yield position, indices
+
+    def _seed_for_wrapper(self, original: Callable[[Any], Any], batches: Any) -> Any:
+        """Wrap `__next__` of torch's iterator, to seed again as the wrapper receives a batch.
+
+        The wrapper may augment the batch, and the result must not depend on how far it has read ahead.
+        """
+        batch = original(batches)
+        if self._is_training_thread() and batches._dataset is self._dataloader.dataset and self._undelivered:  # noqa: SLF001
+            # The negative position gives a seed that differs from those of the dataset's reads.
+            seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))
+        return batch
+
+    def _is_training_thread(self) -> bool:
+        """Only that thread may seed. Another would change the script's generators in the middle of a step."""
+        return threading.get_ident() == self._training_thread
 
 
 def start_workers(loader: Any) -> None:

@@ -17,7 +17,8 @@ from typing import Any, Final
 import torch
 from torch.utils.data import Dataset, IterableDataset, Sampler
 
-from zrun.state.data.walker import Walker, attributes_of, items_of, set_attribute
+from zrun.state.data.object_access import attributes_of, items_of, set_attribute
+from zrun.state.data.walker import Walker
 from zrun.watch.objects.digests import SCALARS, checksum, is_array, is_dense
 
 _CONTAINERS: Final = frozenset({list, tuple, set, deque, dict, defaultdict, OrderedDict, Counter})

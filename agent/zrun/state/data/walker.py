@@ -12,12 +12,10 @@ that a signal handler of the script raises during the walk.
 import random
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from itertools import chain, islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -26,6 +24,7 @@ from zlib import crc32
 import torch
 
 from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.state.data.object_access import dict_of, items_of, members_of, read_with_retries
 from zrun.watch.objects import digests
 from zrun.watch.objects.digests import SCALARS
 
@@ -37,8 +36,6 @@ _LEAVES: Final = (*_COMPARABLE, ModuleType, torch.Tensor)
 """The types that the walk never enters."""
 _MAX_NESTING: Final = 8
 """How many containers deep a fingerprint looks."""
-_READ_TRIES: Final = 4
-"""How often a container is read if another thread changes it meanwhile."""
 _BYTES_PER_VALUE: Final = 128
 """How much of an array one unit of a budget pays for."""
 
@@ -80,17 +77,15 @@ class Walker:
     of the objects, so it is the same in every process.
 
     A subclass chooses what to follow with `members` and `items`, and refines fingerprints with `sample`, `of_tensor`
-    and `of_object`. The work is bounded: the items of a container share its budget, and the walk ends at `max_entered`
-    values. Nothing is left out silently: `cut` has what was examined only in part, and `opaque` what could not be
-    seen into. An instance keeps the objects alive, so use one for each walk.
-
-    No object makes it raise. One that cannot even be asked for its class or length, such as a dead weak proxy, is not
-    yielded. A fingerprint that cannot be taken counts as a change.
+    and `of_object`. An instance keeps the objects alive, so use one for each walk.
     """
 
     budget = 32768
+    """The budget of each root, and by default of each attribute."""
     max_items = 4096
+    """Of a longer container, only a sample is followed."""
     max_entered = 1 << 17
+    """After this many objects and containers, the walk enters no more."""
     max_depth = 32
 
     def __init__(self) -> None:
@@ -117,6 +112,7 @@ class Walker:
         while waiting:
             entry = waiting.popleft()
             yield entry
+
             if id(entry.value) in self.paths:
                 self.aliases[entry.path] = self.paths[id(entry.value)]
             elif may_hold(entry.value):
@@ -148,6 +144,7 @@ class Walker:
             # its items, but a Module need not have a length.
             if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
                 self.cut[entry.path] = entry.value
+
             # The budget is at least halved at each level, so that it also limits deep nesting.
             share = entry.budget // max(len(items), 2)
             for position, (key, item) in enumerate(items):
@@ -196,7 +193,7 @@ class Walker:
         if count and isinstance(container, (list, tuple)):
             # Spread the sample over the whole sequence. The division rounds up.
             stride = -(-len(container) // count)
-            return _read(lambda: [(index, container[index]) for index in range(0, len(container), stride)])
+            return read_with_retries(lambda: [(index, container[index]) for index in range(0, len(container), stride)])
         return items_of(container, count)
 
     # Fingerprints
@@ -262,90 +259,6 @@ def may_hold(value: Any) -> bool:
     return type(value) not in SCALARS and not isinstance(value, _LEAVES) and type(value).__module__ != "numpy"
 
 
-def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
-    """Return the first keys and items of a container, or none if it cannot be read. Without keys, they are numbered."""
-    # The container is first copied to a flat list. Making pairs would start the garbage collector, whose finalizers
-    # let other threads run in the middle of the iteration.
-    if not isinstance(container, Mapping):
-        return list(enumerate(_read(lambda: list(islice(container, count)))))
-    items: Callable[[], Iterable[tuple[Any, Any]]] = container.items
-    if isinstance(container, dict) and type(container).__module__ not in {"builtins", "collections"}:
-        items = partial(dict.items, container)  # runs none of a subclass's code
-    flat = _read(lambda: list(chain.from_iterable(islice(items(), count))))
-    return list(zip(flat[::2], flat[1::2], strict=True))
-
-
-def _read(read: Callable[[], list[Any]]) -> list[Any]:
-    """Return what `read` takes from a container, or nothing if it keeps raising. The walk then counts it as cut."""
-    for _ in range(_READ_TRIES):
-        try:
-            return read()
-        except Exception as error:
-            if is_for_script(error):
-                raise
-    return []
-
-
-def members_of(value: Any) -> dict[str, Any] | None:
-    """Return an object's attributes, or what a function is bound to. None if it keeps its state in native code."""
-    if isinstance(value, partial):
-        arguments = {f"args[{index}]": argument for index, argument in enumerate(value.args)}
-        return {
-            "func": value.func,
-            **arguments,
-            **{f"keywords[{key}]": argument for key, argument in value.keywords.items()},
-        }
-    if isinstance(value, MethodType):
-        return {"__self__": value.__self__, "__func__": value.__func__}
-    if isinstance(value, FunctionType):
-        return _bound_to(value)
-    # The offset is 0 if instances have no `__dict__`.
-    if type(value).__dictoffset__ or hasattr(type(value), "__slots__"):
-        return attributes_of(value)
-    return None
-
-
-def attributes_of(owner: Any) -> dict[str, Any]:
-    """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code."""
-    attributes = dict(dict_of(owner))
-    for name, slot in _slots_of(type(owner)).items():
-        with suppress(AttributeError):  # not set yet
-            attributes[name] = slot.__get__(owner)
-    return attributes
-
-
-def dict_of(owner: Any) -> Mapping[str, Any]:
-    """Return an object's `__dict__`, which is empty if it has none."""
-    try:
-        return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]
-    except AttributeError:
-        return {}
-
-
-def set_attribute(owner: Any, name: str, value: Any) -> None:
-    """Store what `attributes_of` reads, even in a frozen object. Runs none of its code."""
-    slot = _slots_of(type(owner)).get(name)
-    if slot is None:
-        object.__getattribute__(owner, "__dict__")[name] = value
-    else:
-        slot.__set__(owner, value)
-
-
-def is_pure_python(kind: Any) -> bool:
-    """Whether an instance has no state but its attributes."""
-    return bool(kind.__new__ is object.__new__)
-
-
-def is_generator(value: Any) -> bool:
-    """Whether it is a random generator of Python, torch or NumPy. NumPy is not imported."""
-    if isinstance(value, (random.Random, torch.Generator)):
-        return True
-    if not type(value).__module__.startswith("numpy.random"):
-        return False
-    numpy = sys.modules["numpy"]
-    return isinstance(value, (numpy.random.RandomState, numpy.random.Generator))
-
-
 def _can_examine(value: Any) -> bool:
     """Whether the value's class and size can be read without an error. For a dead weak proxy, `isinstance` raises."""
     try:
@@ -359,35 +272,6 @@ def _can_examine(value: Any) -> bool:
     return True
 
 
-def _slots_of(kind: type) -> dict[str, Any]:
-    """Return the descriptors of a class's slots by name, in the order of their declaration."""
-    if not hasattr(kind, "__slots__"):
-        return {}
-
-    slots: dict[str, Any] = {}
-    for base in kind.__mro__:
-        declared = vars(base).get("__slots__", ())
-        if isinstance(declared, str):
-            declared = [declared]
-        for name in declared:
-            # Python mangles a private name: the slot `__size` of the class `Box` is stored as `_Box__size`.
-            is_private = name.startswith("__") and not name.endswith("__")
-            stored = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
-            if type(vars(base).get(stored)).__name__ == "member_descriptor":
-                slots.setdefault(stored, vars(base)[stored])
-    return slots
-
-
-def _bound_to(function: FunctionType) -> dict[str, Any]:
-    """Return a function's defaults and closure values. Globals belong to its module and are excluded."""
-    bound = {f"__defaults__[{index}]": default for index, default in enumerate(function.__defaults__ or ())}
-    bound |= function.__kwdefaults__ or {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # not set yet
-            bound[name] = cell.cell_contents
-    return bound
-
-
 def _label(key: Any, position: int) -> str:
     """Name an item in a way that is the same in every process."""
     parts = key if type(key) is tuple else (key,)
@@ -395,10 +279,22 @@ def _label(key: Any, position: int) -> str:
     return str(key) if is_stable else f"#{position}"
 
 
+def is_generator(value: Any) -> bool:
+    """Whether it is a random generator of Python, torch or NumPy. NumPy is not imported."""
+    if isinstance(value, (random.Random, torch.Generator)):
+        return True
+    if not type(value).__module__.startswith("numpy.random"):
+        return False
+    numpy = sys.modules["numpy"]
+    return isinstance(value, (numpy.random.RandomState, numpy.random.Generator))
+
+
 def _of_generator(generator: Any) -> Any:
+    """Fingerprint a random generator by its state. `SystemRandom` has none."""
     if isinstance(generator, torch.Generator):
         return digests.checksum(generator.get_state())
     if isinstance(generator, random.Random):
         return None if isinstance(generator, random.SystemRandom) else generator.getstate()
+    # NumPy's Generator keeps its state in a bit generator, and the older RandomState returns it itself.
     bits = getattr(generator, "bit_generator", None)
     return digests.sampled_digest(generator.get_state(legacy=False) if bits is None else bits.state)

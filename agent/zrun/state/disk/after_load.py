@@ -11,7 +11,8 @@ from zrun.formats.checkpoint.manifest import (
 )
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.state.tensors.reader import RANKS, CheckpointReader, FrozenMissingError
+from zrun.state.tensors.rank_values import RANKS
+from zrun.state.tensors.reader import CheckpointReader, FrozenMissingError
 from zrun.state.tensors.values import decode
 from zrun.watch.rank.consensus import Consensus
 

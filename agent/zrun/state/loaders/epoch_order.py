@@ -17,7 +17,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from zrun.core.errors import CheckpointError
-from zrun.state.data.passes import length_of, sampler_attribute
+from zrun.state.data.loader_parts import length_of, sampler_attribute
 from zrun.state.data.sampler_state import Baseline, SamplerState
 from zrun.state.tensors.values import encode
 from zrun.watch.rank.context import current_rank

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 from torch.utils.data import Dataset, IterableDataset
 
 from zrun.core.errors import CheckpointError
+from zrun.state.data.object_access import attributes_of, dict_of, set_attribute
 from zrun.state.data.sampler_state import has_state_dict, is_plain_data, signature_of, updated
-from zrun.state.data.walker import attributes_of, dict_of, set_attribute
 from zrun.state.marks import packing
 from zrun.watch.objects.digests import SCALARS, sampled_digest, version_of
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, get_worker_info
 
-from zrun.state.data.walker import attributes_of
+from zrun.state.data.object_access import attributes_of
 from zrun.state.data.worker_generators import States
 from zrun.state.marks import stream_state
 from zrun.state.marks.dataset_attributes import nested_datasets

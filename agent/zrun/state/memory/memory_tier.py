@@ -1,28 +1,16 @@
 """The memory tier of one rank: periodic snapshots in host memory that outlives the rank.
 
-A *slot* is the memory for one snapshot of one rank. The *cadence* chooses the steps: at the job's fixed interval, or
-with `memory_every: auto` as often as a budget of time allows. A *capture* lists the live tensors without copying them.
-On several nodes, agents *mirror* each snapshot to another node.
+A fault may strike in the middle of a copy, so each rank has two *slots*, each with room for one snapshot. Say that slot
+A has step 10, and the next snapshots are due after steps 20 and 30:
 
-Each rank has two slots. A snapshot goes through these states:
+1. After step 20, the ranks *meet* to agree that all are ready. Each copies its state to slot B, and trains on.
+2. A background thread *seals* slot B: it verifies the copy and adds digests. Only a sealed slot can be restored.
+3. The meeting after step 30 *confirms* that all ranks have sealed step 20. Only now may slot A be overwritten.
 
-    due         The cadence names this step. The ranks meet, and try again after the next step if any of them is
-                accumulating gradients or still sealing, or later if the snapshot cannot be afforded yet, its slot is
-                still being allocated or pinned (preparation.py), or the previous one is still being mirrored.
-    copied      The state is in the older slot, or on its way there (overlap.py). Training continues.
-    sealed      A background thread has verified it and added the digests.
-                Only a sealed slot can be restored.
-    confirmed   At the next meeting all ranks have sealed it, so the other slot may be overwritten.
+So from the first confirmed snapshot on, a fault at any moment leaves one that is complete on every rank. A step that
+was restored from an earlier attempt's memory is protected in the same way.
 
-Invariants:
-    A slot is overwritten only if a newer snapshot is confirmed, and no save is reading it. So from the first confirmed
-    snapshot on, a fault at any moment leaves one that is complete on every rank.
-    A step that was inherited from an earlier attempt's memory stays intact until every rank has completed a newer one.
-    Whether to meet and to capture follows from values that are equal on all ranks, so their collectives match.
-
-Errors never end training, unless a peer has died. A failed copy is reported once and leaves its slot unsealed, so that
-the same slot is used again. An internal error disables snapshots on this rank, which still attends the meetings. The
-job then relies on its checkpoints.
+Errors never end training, unless a peer has died. At worst, the job relies on its checkpoints.
 """
 
 import threading
@@ -43,7 +31,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
-from zrun.state.memory.account import FIRST_DELAY_S
+from zrun.state.memory.base_model_wait import BaseModelWait
 from zrun.state.memory.cadence import MemoryCadence, Occasion
 from zrun.state.memory.exchange import Readiness, SnapshotExchange, Spending
 from zrun.state.memory.fault_hold import FaultHold
@@ -63,8 +51,6 @@ from zrun.watch.rank.context import RankContext
 
 _MAX_POSTPONED_S: Final = 30.0
 """Once a save has delayed a snapshot for this long, later saves make their own copy if there is memory for it."""
-_MAX_COMPARING_S: Final = 300.0
-"""For this much training time, snapshots wait for the comparison of a base model with its files."""
 _ALLOCATING_S: Final = 0.005
 """A snapshot whose slot took longer to prepare has allocated it, so its cost is not typical."""
 
@@ -93,7 +79,7 @@ def open_memory_tier(
 
 
 class MemoryTier:
-    """Takes one rank's snapshots, through the states that the module describes.
+    """Takes one rank's snapshots.
 
     `files` are the slots of the ranks on this node. `in_memory` says that the step `resumed` was restored from them.
     `frozen` knows the frozen weights that snapshots may omit, such as LoRA's base model. All ranks have it, or none.
@@ -118,30 +104,33 @@ class MemoryTier:
         self._train_state = train_state
         self._checkpoints = checkpoints
         self._frozen = frozen
-        self._frozen_in_comparison = frozen
-        """`frozen` while its weights are being compared with the files that they came from, and then None."""
 
         node = this_node(origin.world_size)
         threads = copy_threads(checkpoints.cores)
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
+        """Chooses the steps: at a fixed interval, or with `memory_every: auto` as often as a budget of time allows."""
+        self._base_model_wait = BaseModelWait(frozen, self._cadence, context)
         self._exchange = SnapshotExchange(checkpoints.consensus, len(node.host_ranks), resumed, context.part(Spending))
         """Holds the meetings, and measures how much training time the snapshots cost."""
         self._snapshots = Snapshots(files, origin, threads, resumed)
+        """Owns the two slots, and does the copying and sealing."""
         self._fault_hold = FaultHold(context, self._snapshots)
         """After a fault, has the agent wait for a snapshot that is under way before it kills this rank."""
         self._preparation = SlotPreparation(len(node.host_ranks), context.warn)
+        """Allocates and pins the next slot in the background."""
         self._guard = Guard("taking snapshots in memory", context.warn)
+        """An internal error disables snapshots on this rank, which still attends the meetings."""
         self._overlap = SnapshotOverlap(train_state, context.warn, wanted=context.settings.memory_overlap)
         """Can copy a GPU's state during the next step, and times the following steps to learn what that costs."""
 
         self._warned: set[str] = set()
         self._captured: CapturedState | None = None
-        """The state of the step just done, if a snapshot has captured it."""
+        """The state of the step just done, if a snapshot has *captured* it: listed its tensors, without a copy."""
         self._inherited_step = resumed if in_memory and node.nodes == 1 else None
         """The restored step, if it is already in memory and needs no new snapshot.
 
         Any other restored step soon gets one, so that another fault does not lose it. That includes a step in the
-        memory of several nodes, because only the current attempt's snapshots are mirrored.
+        memory of several nodes, because only the current attempt's snapshots are *mirrored* to another node.
         """
         self._lends_to_saves = context.settings.memory_every == "auto"
         """Whether a checkpoint borrows the snapshot of its step, instead of making its own copy.
@@ -149,6 +138,8 @@ class MemoryTier:
         A snapshot that needs the lent slot must wait for the write, so a fixed interval rules this out.
         """
         self._postponed_at: float | None = None
+        """Since when a snapshot has been waiting for a lent slot."""
+
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
         self._slots_allocated = False
@@ -156,7 +147,7 @@ class MemoryTier:
         self._device: torch.device | None = None
         self._freeing: threading.Thread | None = None
 
-        context.pollers.extend((self._fault_hold.poll, self._watch_budget))
+        context.pollers.extend((self._fault_hold.poll, self._free_if_wanted_back))
         self._fault_hold.announce()
 
     def step_done(self, progress: Progress, cursor: Callable[[], DataCursor], *, accumulating: bool) -> None:
@@ -213,27 +204,33 @@ class MemoryTier:
     # Taking a snapshot
 
     def _snapshot(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
-        """Meet the other ranks, and take the snapshot unless there is a reason to wait."""
+        """Meet the other ranks, and take the snapshot unless there is a reason to wait.
+
+        Every condition here is equal on all ranks, so their collectives match.
+        """
         step = progress.step
         with self._slots_lock:
             ready, slot_lent, measured = self._meet(step, occasion, accumulating=accumulating)
-            if not ready:
+            if not ready:  # some rank is accumulating gradients or still sealing, so try again after the next step
                 return
             self._cadence.observe(step, measured)
+
             if slot_lent:
                 self._postpone_for_save(step, measured)
                 return
             self._postponed_at = None
-            if self._awaits_comparison(step, measured, occasion):
+            if self._base_model_wait.postpones(step, measured, occasion):
                 self._cadence.postponed(step, measured)
                 return
+            # The cadence declines if the snapshot cannot be afforded yet, its slot is still being prepared, or the
+            # previous one is still being mirrored.
             if not self._cadence.allows(step, measured, occasion):
                 return
 
             self._fault_hold.is_copying = True
             try:
                 with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
-                    self._capture(progress, measured, occasion)
+                    self._capture_and_copy(progress, measured, occasion)
             finally:
                 self._fault_hold.is_copying = False
 
@@ -270,49 +267,26 @@ class MemoryTier:
 
         return readiness
 
-    def _awaits_comparison(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
-        """Return whether to do without this snapshot, because a later one can omit the base model. Collective.
-
-        Under LoRA, snapshots omit the base model once it is known to equal its files (disk/frozen.py). A complete
-        snapshot before then would use up the time budget of several minutes.
-        """
-        if self._frozen_in_comparison is None:
-            return False
-        if self._frozen_in_comparison.is_settled():
-            self._frozen_in_comparison = None
-            return False
-        # Until the first snapshot, a fault loses all new steps, so that one waits only for FIRST_DELAY_S.
-        if self._cadence.is_first_late(step, measured, FIRST_DELAY_S):
-            return False
-        is_optional = occasion is not Occasion.NEEDED and self._context.settings.memory_every == "auto"
-        return is_optional and measured.trained_s < _MAX_COMPARING_S
-
     def _postpone_for_save(self, step: int, measured: Measurements) -> None:
         """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
         self._cadence.postponed(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
-            # Go on lending only if there is no memory for a save's own copy.
-            self._lends_to_saves &= measured.node_bytes > staging_limit()
+            if measured.node_bytes <= staging_limit():  # there is memory for a save's own copy
+                self._lends_to_saves = False
             if self._checkpoints.consensus.rank == 0:
                 reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
-    def _capture(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
-        """Confirm the previous snapshot, list the live tensors, and copy them if every rank has its slot. Collective.
-
-        Only a capture shows how large a slot must be. So the first snapshot of a large state takes two calls:
-
-        1. The first starts a thread that allocates the slot (`_prepare`). Under `auto`, the cadence then declines.
-        2. A later one finds the slot ready and copies (`_copy`). That also starts to prepare the other slot, so the
-           following snapshots need no `_prepare`, unless one has failed.
-        """
+    def _capture_and_copy(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+        """Confirm the previous snapshot, capture the state, and copy it if every rank has its slot. Collective."""
         cadence = self._cadence
         checkpoints = self._checkpoints
         # The meeting reports a cost only if the previous snapshot has succeeded on every rank.
         is_previous_sealed = measured.cost_s is not None
         if is_previous_sealed:
             self._snapshots.confirm()
+
         try:
             state = self._captured = checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
@@ -321,26 +295,30 @@ class MemoryTier:
             if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
+
         find_omitted = cache(lambda: self._find_omitted(state))  # cached, because it reads the whole base model
         if self._lends_to_saves:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
+        # Usually `_copy` has begun to prepare this slot after the previous snapshot. For the first snapshot, or after a
+        # failed one, that begins only now that the capture shows the size. Under `auto`, the cadence declines while
+        # any rank is still allocating, and a later call finds the slot ready.
         if not is_previous_sealed:
-            self._guard.wrap(lambda: self._prepare(state, find_omitted()))()
+            self._guard.wrap(lambda: self._allocate_slot(state, find_omitted()))()
             slowest_slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
             if not cadence.allows(progress.step, replace(measured, slot=slowest_slot), occasion):
                 return
 
         cadence.taken(progress.step, measured)
         # Pin the next slot only if its size is final, and the training lasts long enough to gain from faster copies.
-        pins = self._frozen_in_comparison is None and cadence.pinning_pays(measured)
+        pins = self._base_model_wait.unsettled is None and cadence.pinning_pays(measured)
         self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         """Return the frozen shards that the snapshot leaves out."""
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
 
-    def _prepare(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
+    def _allocate_slot(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
         self._preparation.stop()
         try:
             slot = self._snapshots.prepare(state, omitted)
@@ -357,6 +335,7 @@ class MemoryTier:
         try:
             snapshot = self._snapshots.take(state, self._overlap.prepare(self._device), omitted)
         except (CheckpointError, OSError, MemoryError) as error:
+            # The slot stays unsealed, so the next snapshot uses it again.
             self._warn_once(str(error))
             return
 
@@ -400,14 +379,14 @@ class MemoryTier:
             self._preparation.stop()
             self._snapshots.release()
         self._close()
-        self._context.remove_poller(self._watch_budget)
+        self._context.remove_poller(self._free_if_wanted_back)
 
     def _close(self) -> None:
         self._overlap.close()
         self._fault_hold.answer_agent()
         self._context.remove_poller(self._fault_hold.poll)
 
-    def _watch_budget(self, at_boundary: bool) -> None:
+    def _free_if_wanted_back(self, at_boundary: bool) -> None:
         """Free the slots if the agent wants their memory back. To the other ranks, that looks like a failed copy.
 
         The watcher thread polls this, even in the middle of a step. The training thread's calls, `at_boundary`, are

@@ -13,7 +13,7 @@ from typing import Any, Final
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from zrun.core.hooks.patches import is_on
-from zrun.state.data.passes import layers, length_of, unwrap
+from zrun.state.data.loader_parts import layers, length_of, unwrap
 from zrun.state.resize.arithmetic import Batching
 from zrun.watch.rank.context import current_rank
 

@@ -13,7 +13,7 @@ from typing import Any
 from torch.utils.data import BatchSampler
 
 from zrun.core.hooks.patches import Patches, acquire
-from zrun.state.data.passes import unwrap
+from zrun.state.data.loader_parts import unwrap
 from zrun.state.resize.dealing import ROTATION_FEATURE, find_accelerate_dealer, find_batch_sampler
 
 

@@ -21,7 +21,7 @@ from zrun.core.errors import UsageError
 from zrun.formats.batches.records import StreamBatch
 from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
 from zrun.state.components.progress import Progress
-from zrun.state.data import passes
+from zrun.state.data import loader_parts, passes
 from zrun.state.data.passes import EpochPlan, IndexedPass
 from zrun.state.data.seeding import GlobalSeeds
 from zrun.state.data.shares import Share
@@ -70,7 +70,7 @@ class DataLoaderFeeder(Feeder):
         self.sampler = self._data.sampler
         self._shuffle = EpochShuffle(self._data)
         self._seeding = EpochSeeding(context)
-        self._length = passes.length_of(loader)
+        self._length = loader_parts.length_of(loader)
 
         self.epoch = self.batch_index = 0
         self._begun_epoch = -1

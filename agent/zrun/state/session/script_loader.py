@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.errors import UsageError
-from zrun.state.data import passes
+from zrun.state.data import loader_parts
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.rank.consensus import Consensus
@@ -24,7 +24,7 @@ class ScriptLoader:
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
-        self.wrapper_chain = passes.layers(loader)
+        self.wrapper_chain = loader_parts.layers(loader)
         """The script's loader and those that it wraps, from the outside in."""
         if not self.wrapper_chain:
             raise UsageError(
@@ -35,12 +35,12 @@ class ScriptLoader:
         if not getattr(inner, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
 
-        self.base = base = passes.unwrap(loader)
+        self.base = base = loader_parts.unwrap(loader)
         """The innermost loader, or if Accelerate has prepared that, the DataLoader inside it."""
         is_dataloader = isinstance(base, DataLoader)
         self.dataset: Any = base.dataset if is_dataloader else base
         self.is_iterable = isinstance(self.dataset, IterableDataset)
-        self.sampler = self.dataset if self.is_iterable else getattr(base, passes.sampler_attribute(base))
+        self.sampler = self.dataset if self.is_iterable else getattr(base, loader_parts.sampler_attribute(base))
         """What decides the order of the samples: the sampler or batch sampler, or else the iterable dataset itself."""
 
         self.is_stateful = base is loader and has_state_dict(loader) and has_state_dict(self.dataset)
@@ -53,7 +53,7 @@ class ScriptLoader:
 
     def _follows_sampler(self, inner: Any) -> bool:
         """Return whether the script gets one batch for each that the sampler yields."""
-        if passes.length_of(self.loader) not in (None, passes.length_of(inner)):
+        if loader_parts.length_of(self.loader) not in (None, loader_parts.length_of(inner)):
             return False  # a wrapper regroups the batches
         if inner is self.base:
             return True
@@ -64,7 +64,7 @@ class ScriptLoader:
         """Return a name for the data, by which a resume notices that it has got other data."""
         own_fingerprint = getattr(self.dataset, "fingerprint", None)
         kind = type(self.dataset)
-        size = "stream" if self.is_iterable else passes.length_of(self.dataset)
+        size = "stream" if self.is_iterable else loader_parts.length_of(self.dataset)
         if callable(own_fingerprint):
             return str(own_fingerprint())
         return f"{kind.__module__}.{kind.__qualname__}:{size}"

@@ -5,11 +5,6 @@ provided that names and shapes match.
 
 A *shard* is the part of a tensor that this rank wants, and a *chunk* is a part that some rank has stored. If 4 ranks
 have saved 8 rows, rank 0 of 2 fills its rows 0 to 3 from the chunks with rows 0 to 1 and 2 to 3.
-
-A tensor that differed between ranks has a shared copy, `weight`, and also per-rank copies such as `weight#rank-1`.
-
-An *omitted* chunk is a frozen weight of which only the checksum was saved. Its content comes from the script's own
-tensor, from zrun's store of frozen weights, or from the base model's files.
 """
 
 import math
@@ -18,7 +13,7 @@ from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final
+from typing import Final
 
 import torch
 
@@ -31,7 +26,6 @@ from zrun.formats.checkpoint.catalog import Piece
 from zrun.formats.checkpoint.file_index import FileIndex
 from zrun.formats.checkpoint.frozen_store import store_of
 from zrun.formats.checkpoint.manifest import (
-    HOLDERS,
     Chunk,
     Manifest,
     ShardFile,
@@ -42,13 +36,13 @@ from zrun.formats.checkpoint.manifest import (
     split_rank,
 )
 from zrun.restart.models.byte_view import dtype_of
+from zrun.state.tensors.chunk_overlap import Bounds, copy_overlap, find_overlap, part_of_shard
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
+from zrun.state.tensors.rank_values import shared_values, values_of_rank
 from zrun.state.tensors.read_queue import ReadQueue, StoredRange
 from zrun.state.tensors.staging import cores_per_rank
 from zrun.watch.objects.shards import Shard
 
-RANKS: Final = "#ranks"
-"""The key in `manifest.values` for per-rank values that differ from the shared ones."""
 STORED_DTYPES: Final = "#stored-dtypes"
 """The key for the real dtypes of tensors that are cast while reading. Set in memory only, for imported checkpoints."""
 
@@ -58,7 +52,10 @@ class FrozenMissingError(CheckpointError):
 
 
 class CheckpointReader:
-    """Reads a checkpoint for one rank. Use it as a context manager. `values` includes this rank's overrides."""
+    """Reads a checkpoint for one rank. Use it as a context manager. `values` includes this rank's overrides.
+
+    Of a frozen weight, such as LoRA's base model, a checkpoint may have only the checksum. Its chunks are *omitted*.
+    """
 
     def __init__(self, folder: StoragePath, manifest: Manifest, rank: int, world_size: int) -> None:
         self.folder = folder
@@ -82,22 +79,13 @@ class CheckpointReader:
         """The device of the model that is being restored. The caller sets it, and only placement.py reads it."""
         self._open_folder: OpenFolder | None = None
         """The checkpoint's folder, which is open inside the `with` block."""
-        self.values = _values_of_rank(manifest, rank) if self.same_world else _shared_values(manifest)
+        self.values = values_of_rank(manifest, rank) if self.same_world else shared_values(manifest)
         """The state that is not tensors."""
-
-    @cached_property
-    def model_files(self) -> ModelFiles:
-        """The base model's files, in which omitted tensors are looked for."""
-        return ModelFiles(self.manifest.omitted.model_files if self.manifest.omitted else ())
 
     def __enter__(self) -> Self:
         """Protect the checkpoint from deletion while it is read. Raises OSError."""
         self._hold()
         return self
-
-    def _hold(self) -> None:
-        sizes = {rank_file.path: rank_file.bytes for rank_file in self.manifest.files}
-        self._open_folder = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -121,14 +109,8 @@ class CheckpointReader:
         tensor = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
         self.fill(Shard.whole(name, tensor))
         if self.lacking is not None and name in self.lacking:  # `fill` has left the new tensor uninitialized
-            raise self._missing(name)
+            raise self._missing_error(name)
         return tensor
-
-    def is_available(self, name: str) -> bool:
-        """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
-        entry = self._entry(name)
-        shards = [_frozen(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
-        return all(self._frozen_store.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
 
     def fill(self, shard: Shard) -> None:
         """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
@@ -155,16 +137,39 @@ class CheckpointReader:
         for chunk in self._chunks(name, shard):
             if missing_elements <= 0:
                 break
-            overlap = _overlap(chunk, shard)
+            overlap = find_overlap(chunk, shard)
             if overlap is None:
                 continue
             if chunk.is_omitted:
-                self._copy_omitted(chunk, _frozen(chunk, entry), shard, overlap)
+                self._copy_omitted(chunk, _as_frozen_shard(chunk, entry), shard, overlap)
             else:
-                self._copy(chunk, shard, overlap)
+                self._queue_read(chunk, shard, overlap)
             missing_elements -= math.prod(end - begin for begin, end in overlap)
         if missing_elements > 0:
             raise CheckpointError(f"{shard.name}: {missing_elements} of {shard.local.numel()} elements are missing")
+
+    def _queue_read(self, chunk: Chunk, shard: Shard, overlap: Bounds) -> None:
+        """Start to read a stored chunk into the shard. The queue verifies its digest."""
+        target = shard.local.detach()
+        label = f"{chunk.file}: {shard.name}"
+        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, label)
+        is_same_piece = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
+        stored_dtype = self.values.get(STORED_DTYPES, {}).get(shard.name)
+        dtype = dtype_of(stored_dtype, shard.name) if stored_dtype else target.dtype
+        if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
+            raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
+
+        if is_same_piece and _takes_raw_bytes(target) and dtype == target.dtype:
+            # The bytes can go straight into the tensor.
+            self._reads.read(source, target)
+        else:
+            # The bytes go to a buffer, from which `copy_overlap` takes the shard's part.
+            self._reads.read_staged(source, target, partial(copy_overlap, chunk, dtype, shard, overlap))
+
+    # Names. A tensor that differed between ranks has a shared copy, `weight`, and others such as `weight#rank-1`.
+
+    def _entry(self, name: str) -> TensorEntry:
+        return self.manifest.tensors[self._stored_name(name)]
 
     def _stored_name(self, name: str) -> str:
         """Return the name of this rank's own copy of a tensor if there is one to use, and else the shared name."""
@@ -182,13 +187,12 @@ class CheckpointReader:
             return shard.name
         return name
 
-    def _entry(self, name: str) -> TensorEntry:
-        return self.manifest.tensors[self._stored_name(name)]
-
     def _has_part(self, name: str, shard: Shard) -> bool:
         """Whether the stored tensor overlaps the shard, or has another number of axes, which the caller reports."""
         has_same_axes = len(self.manifest.tensors[name].shape) == len(shard.shape)
-        return not has_same_axes or any(_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
+        return not has_same_axes or any(find_overlap(chunk, shard) is not None for chunk in self._chunks(name, shard))
+
+    # Finding chunks and their files. SnapshotReader overrides some of these methods, to read from memory.
 
     def _chunks(self, name: str, shard: Shard) -> list[Chunk]:
         """Return chunks of the stored tensor `name`, among them all that overlap the shard.
@@ -211,7 +215,7 @@ class CheckpointReader:
     def _locate(self, name: str, piece: Piece) -> Chunk:
         """Look up the byte range of a piece in the index of its rank's file."""
         if piece.rank not in self._indexes:
-            rank_file = self._file_of.get(piece.rank)
+            rank_file = self._files_by_rank.get(piece.rank)
             if rank_file is None:
                 self._indexes[piece.rank] = "", {}  # `find_chunk` then raises
             else:
@@ -220,52 +224,16 @@ class CheckpointReader:
         return find_chunk(file_name, index, name, piece)
 
     @cached_property
-    def _file_of(self) -> dict[int, ShardFile]:
+    def _files_by_rank(self) -> dict[int, ShardFile]:
         return {rank_file.rank: rank_file for rank_file in self.manifest.files}
 
-    def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: list[tuple[int, int]]) -> None:
-        """Fill in an omitted chunk. Nothing is read if the script has already built the same content in the shard."""
-        present = shard.local.detach()
-        for axis, (begin, end) in enumerate(overlap):
-            present = present.narrow(axis, begin - shard.offsets[axis], end - begin)
-        # `frozen.local` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
-        if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
-            return
-
-        content = self._frozen_store.read(frozen)
-        if content is None:
-            content = self.model_files.read(frozen)
-        if content is not None:
-            _copy_overlap(chunk, frozen.dtype, shard, overlap, content)
-        elif self.lacking is not None:
-            self.lacking.append(shard.name)
-        else:
-            raise self._missing(shard.name)
-
-    def _missing(self, name: str) -> FrozenMissingError:
-        return FrozenMissingError(
-            f"{self.folder} has only the checksum of the frozen {name}, and no file has that content any more",
-            describe_sources(self.folder, self.manifest),
-        )
-
-    def _copy(self, chunk: Chunk, shard: Shard, overlap: list[tuple[int, int]]) -> None:
-        target = shard.local.detach()
-        label = f"{chunk.file}: {shard.name}"
-        source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, label)
-        is_same_piece = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
-        stored_dtype = self.values.get(STORED_DTYPES, {}).get(shard.name)
-        dtype = dtype_of(stored_dtype, shard.name) if stored_dtype else target.dtype
-        if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
-            raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
-
-        if is_same_piece and _is_plain(target) and dtype == target.dtype:
-            # The bytes can go straight into the tensor.
-            self._reads.read(source, target)
-        else:
-            # The bytes go to a buffer, from which `_copy_overlap` takes the shard's part.
-            self._reads.read_staged(source, target, partial(_copy_overlap, chunk, dtype, shard, overlap))
+    def _hold(self) -> None:
+        """Open the checkpoint's folder until the reader exits."""
+        sizes = {rank_file.path: rank_file.bytes for rank_file in self.manifest.files}
+        self._open_folder = self._open.enter_context(get_storage(self.folder).open_checkpoint(self.folder, sizes))
 
     def _file(self, name: str) -> OpenFile:
+        """Return a file of the checkpoint, and keep it open. If too many are open, close all of them first."""
         if name not in self._files:
             if len(self._files) >= MAX_OPEN_FILES and self._open_folder is not None:
                 # Queued reads still use the open files.
@@ -280,20 +248,41 @@ class CheckpointReader:
         assert self._open_folder is not None, "outside its `with`"
         return self._open_folder.open(check_file_name(name))
 
+    # Omitted chunks. Their content comes from the script's own tensor, zrun's store, or the base model's files.
 
-def _shared_values(manifest: Manifest) -> dict[str, Any]:
-    return {key: value for key, value in manifest.values.items() if key not in {RANKS, HOLDERS}}
+    @cached_property
+    def model_files(self) -> ModelFiles:
+        """The base model's files, in which omitted tensors are looked for."""
+        return ModelFiles(self.manifest.omitted.model_files if self.manifest.omitted else ())
 
+    def is_available(self, name: str) -> bool:
+        """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
+        entry = self._entry(name)
+        shards = [_as_frozen_shard(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
+        return all(self._frozen_store.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
 
-def _values_of_rank(manifest: Manifest, rank: int) -> dict[str, Any]:
-    """Return the shared values without those that only other ranks had, and with this rank's overrides."""
-    values = _shared_values(manifest)
-    # HOLDERS maps each key that only some ranks had to the list of those ranks.
-    for key, holders in manifest.values.get(HOLDERS, {}).items():
-        if rank not in holders:
-            values.pop(key, None)
-    values.update(manifest.values.get(RANKS, {}).get(str(rank), {}))
-    return values
+    def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: Bounds) -> None:
+        """Fill in an omitted chunk. Nothing is read if the script has already built the same content in the shard."""
+        present = part_of_shard(shard, overlap)
+        # `frozen.local` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
+        if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
+            return
+
+        content = self._frozen_store.read(frozen)
+        if content is None:
+            content = self.model_files.read(frozen)
+        if content is not None:
+            copy_overlap(chunk, frozen.dtype, shard, overlap, content)
+        elif self.lacking is not None:
+            self.lacking.append(shard.name)
+        else:
+            raise self._missing_error(shard.name)
+
+    def _missing_error(self, name: str) -> FrozenMissingError:
+        return FrozenMissingError(
+            f"{self.folder} has only the checksum of the frozen {name}, and no file has that content any more",
+            describe_sources(self.folder, self.manifest),
+        )
 
 
 def describe_sources(folder: StoragePath, manifest: Manifest) -> str:
@@ -306,45 +295,12 @@ def describe_places(model_files: Iterable[str], store: Path | None = None) -> st
     return f"zrun has looked in {' and '.join(str(place) for place in places if place is not None)}"
 
 
-def _frozen(chunk: Chunk, entry: TensorEntry) -> FrozenShard:
+def _as_frozen_shard(chunk: Chunk, entry: TensorEntry) -> FrozenShard:
     """Describe an omitted chunk in the form by which its content is looked up."""
     dtype = dtype_of(entry.dtype, chunk.file)
     return FrozenShard(chunk.digest, dtype, tuple(entry.shape), tuple(chunk.offsets), tuple(chunk.shape))
 
 
-def _copy_overlap(
-    chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: list[tuple[int, int]], data: torch.Tensor
-) -> None:
-    """Copy the part of a chunk's bytes that belongs to the shard."""
-    staged = data.view(dtype).view(chunk.shape)
-    target = shard.local.detach()
-    for axis, (begin, end) in enumerate(overlap):
-        staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
-        target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
-    for axis, stride in enumerate(target.stride()):
-        if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
-            staged = staged.narrow(axis, 0, 1)
-            target = target.narrow(axis, 0, 1)
-    with torch.no_grad():
-        target.copy_(staged)
-
-
-def _is_plain(tensor: torch.Tensor) -> bool:
+def _takes_raw_bytes(tensor: torch.Tensor) -> bool:
     """Whether the tensor's memory can be filled directly with the saved bytes."""
     return tensor.device.type == "cpu" and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
-
-
-def _overlap(chunk: Chunk, shard: Shard) -> list[tuple[int, int]] | None:
-    """[begin, end) along each axis in the whole tensor, or None where they share nothing."""
-    if 0 in chunk.shape:
-        return None
-    shared: list[tuple[int, int]] = []
-    for start, size, shard_start, length in zip(
-        chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True
-    ):
-        begin = max(start, shard_start)
-        end = min(start + size, shard_start + length)
-        if begin >= end:
-            return None
-        shared.append((begin, end))
-    return shared

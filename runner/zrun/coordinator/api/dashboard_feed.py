@@ -10,9 +10,9 @@ from zrun.coordinator.api.responses import JobNode, LiveUpdate, NodeHealth
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.decisions.views.dashboard import LiveReports, live_view, rank_rows
+from zrun.decisions.views.nodes import LiveNode, gpu_statuses, node_state
 from zrun.decisions.views.ranks import NodeRows, rank_ranges
 from zrun.decisions.views.schema import JobHistory, PlacedRank
-from zrun.decisions.views.status import LiveNode, gpu_statuses, node_state
 from zrun.wire.report import Vitals
 
 

@@ -20,7 +20,7 @@ from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.errors import NotFoundError
 from zrun.decisions.events import NodeCleared
-from zrun.decisions.views.status import gpu_statuses
+from zrun.decisions.views.nodes import gpu_statuses
 
 
 class JoinBody(RequestBody):

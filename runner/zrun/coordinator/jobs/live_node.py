@@ -2,7 +2,7 @@
 
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ipc.time_account import unpack_accounts
-from zrun.decisions.views.status import LiveNode, gpu_statuses
+from zrun.decisions.views.nodes import LiveNode, gpu_statuses
 
 
 def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over: bool) -> LiveNode:

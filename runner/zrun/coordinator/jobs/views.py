@@ -17,6 +17,7 @@ from zrun.core.ipc.first_steps import merge_measurements
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.cache import ViewCache
+from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.ranks import NodeRows, motion
 from zrun.decisions.views.schema import (
     EffectiveLimit,
@@ -28,15 +29,7 @@ from zrun.decisions.views.schema import (
     JobVerdict,
 )
 from zrun.decisions.views.standstill import StandstillWatch
-from zrun.decisions.views.status import (
-    LiveNode,
-    current_speed,
-    incident_view,
-    job_summary,
-    job_view,
-    overdue_view,
-    verdict_view,
-)
+from zrun.decisions.views.status import current_speed, incident_view, job_summary, job_view, overdue_view, verdict_view
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 _Verdict = TypeVar("_Verdict", bound=JobVerdict)

@@ -1,18 +1,6 @@
-"""Identifies the root cause among all failures of one attempt.
+"""The `Verdict` on a failed attempt, and a function that builds it for each kind of root cause.
 
-When one rank dies, the others soon fail too. classify.py weighs each failure, and the earliest of those with the best
-weight is the cause. A suspected hang takes precedence unless that failure explains it. If all failures are secondary, a
-lost node or an absent rank is blamed. formatting.py words the result.
-
-The weights are, from the best to the worst:
-
-    CAUSE   an error of the rank's own
-    EARLY   an exit with code 0 while the other ranks continued
-    WEAK    usually a consequence, such as a SIGTERM
-    ECHO    a secondary failure, which only reports a lost peer or a timeout
-    OURS    zrun has ended the rank
-
-A failure with a negative `rank` belongs to a whole node.
+choice.py decides which of them applies, and passes it all of the attempt's failures, the likeliest cause first.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,17 +15,13 @@ from zrun.decisions.root_cause.classify import (
     Weight,
     find_disk_full_line,
     is_collective_timeout,
-    is_disk_full,
-    is_out_of_memory,
     mentions_disk_full,
     weigh,
 )
+from zrun.decisions.root_cause.fault_class import classify_fault
 from zrun.decisions.root_cause.formatting import (
-    DISK_IS_FULL,
     describe_full_disks,
-    describe_out_of_memory,
     describe_secondary_failures,
-    explain_crash,
     explain_root_cause,
     find_call,
     format_headline,
@@ -69,98 +53,7 @@ class Verdict:
     """The groups of ranks, if the cause is that they have taken different paths."""
 
 
-def find_root_cause(
-    failures: Sequence[Failure],
-    suspicion: Suspected | None = None,
-    lost_nodes: Sequence[str] = (),
-    *,
-    ran_before: bool = False,
-) -> Verdict:
-    """Return the verdict for an attempt's failures and lost nodes.
-
-    `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
-    """
-    ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
-    likeliest = ordered[0] if ordered else None
-    # ECHO and OURS are never the rank's own doing.
-    own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
-
-    if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
-        return _hang_verdict(suspicion, ordered)
-    if own_failure is not None:
-        return _failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
-    if lost_nodes:
-        return _lost_node_verdict(lost_nodes, ordered)
-    if likeliest is None or weigh(likeliest) is Weight.OURS:
-        why = "no rank reported a failure of its own"
-        return _verdict_without_rank(ordered, "the attempt ended for an unknown reason", why, "no trace")
-    return _secondary_only_verdict(ordered)
-
-
-def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
-    """Keep the last failure of each rank and node, since a later entry has better evidence."""
-    return list({(failure.rank, failure.node): failure for failure in failures}.values())
-
-
-def _outweighs_hang(likeliest: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
-    """Return whether the likeliest of the `failures` explains the incident better than the suspected hang."""
-    if likeliest is None or likeliest.kind is FailureKind.HUNG:
-        return False
-    # `noticed` describes an exception that the script has caught. The suspect stalled afterwards, so it did hang.
-    if likeliest.rank in suspicion.ranks and likeliest.noticed:
-        return False
-    # A node or the suspect itself has failed, which only looked like a hang.
-    if likeliest.kind is FailureKind.NODE or likeliest.rank in suspicion.ranks:
-        return True
-    # The suspect has merely exited early, while another rank has a real error.
-    if suspicion.kind == "early-exit" and weigh(likeliest) is Weight.CAUSE:
-        return True
-
-    # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.
-    has_ended_suspect = any(
-        failure.rank in suspicion.ranks and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
-        for failure in failures
-    )
-    return not (suspicion.provable or has_ended_suspect)
-
-
-def _hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
-    """Blame the suspected ranks. The failure of the lowest one serves as evidence, without its misleading fields."""
-    ranks = sorted(suspicion.ranks)
-    rank = ranks[0] if ranks else None
-    suspect = next((failure for failure in failures if failure.rank == rank), None)
-    caught_error = f"rank {suspect.rank} {suspect.noticed}" if suspect is not None and suspect.noticed else ""
-
-    # The suspect has caught its exception and stalled afterwards, so the place of the stall is what matters.
-    if suspect is not None and caught_error:
-        suspect = replace(suspect, kind=FailureKind.HUNG, where=suspicion.where or suspect.where)
-    # The host of a stalled GPU has run ahead, so its batch and collective are no evidence.
-    if suspect is not None and suspicion.on_device:
-        suspect = replace(suspect, batch=None, collective=None)
-    # In a deadlock or mismatch, `sides` has a rank of each party. If it is `ambiguous` which party is wrong, this
-    # rank may be healthy, and its batch must not be blamed.
-    if suspect is not None and suspicion.sides and suspicion.ambiguous:
-        suspect = replace(suspect, batch=None)
-
-    is_early_exit = suspicion.kind == "early-exit"
-    others = [failure for failure in failures if failure.rank not in suspicion.ranks]
-    return Verdict(
-        fault=FaultClass.CRASH if is_early_exit else FaultClass.HANG,
-        # In an `ambiguous` suspicion, the ranks are only candidates, and none of them is blamed.
-        rank=None if suspicion.ambiguous else rank,
-        node=suspicion.node or (suspect.node if suspect and not suspicion.ambiguous else None),
-        failure=suspect,
-        headline=with_source_lines(suspicion, failures),
-        because=(*suspicion.because, *filter(None, [caught_error]), *describe_secondary_failures(others, since=None)),
-        followed=_ranks(others),
-        alike=tuple(ranks),
-        same_as=f"{suspicion.kind}|{format_ranks(ranks) if ranks else 'nobody'}|"
-        f"{mask_numbers(suspicion.collective or '')}|"
-        f"{suspicion.where or ''}",
-    )
-
-
-def _failure_verdict(
+def failure_verdict(
     cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool
 ) -> Verdict:
     """Blame `cause`, together with all ranks that have failed in the same way."""
@@ -170,7 +63,7 @@ def _failure_verdict(
     ]
     rest = [failure for failure in ordered if failure not in alike]
 
-    fault, why = _classify(cause, ran_before=ran_before)
+    fault, why = classify_fault(cause, ran_before=ran_before)
     reasons = [
         explain_root_cause(cause, alike, rest),
         *why,
@@ -184,6 +77,7 @@ def _failure_verdict(
     # Kills from outside that hit different ranks are separate events, and must not look like a repeat.
     if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
         signature = f"{signature}|rank {cause.rank}"
+    # A failure with a negative `rank` belongs to a whole node.
     rank = cause.rank if cause.rank >= 0 and cause.kind is not FailureKind.NODE else None
     return Verdict(
         fault=fault,
@@ -217,47 +111,76 @@ def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClas
     return headline
 
 
-def _lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
-    names = ", ".join(lost)
-    why = f"node {names} stopped responding and no rank reported a failure of its own"
-    verdict = _verdict_without_rank(failures, f"node {names} was lost", why, f"node lost|{names}")
-    return replace(verdict, fault=FaultClass.NODE, node=lost[0])
+def hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
+    """Blame the suspected ranks. The failure of the lowest one serves as evidence."""
+    ranks = sorted(suspicion.ranks)
+    rank = ranks[0] if ranks else None
+    suspect = next((failure for failure in failures if failure.rank == rank), None)
+    # `noticed` describes an exception that the script has caught.
+    caught_error = f"rank {suspect.rank} {suspect.noticed}" if suspect is not None and suspect.noticed else ""
+    if suspect is not None:
+        suspect = _as_evidence_of_hang(suspect, suspicion)
+
+    is_early_exit = suspicion.kind == "early-exit"
+    others = [failure for failure in failures if failure.rank not in suspicion.ranks]
+    return Verdict(
+        fault=FaultClass.CRASH if is_early_exit else FaultClass.HANG,
+        # In an `ambiguous` suspicion, the ranks are only candidates, and none of them is blamed.
+        rank=None if suspicion.ambiguous else rank,
+        node=suspicion.node or (suspect.node if suspect and not suspicion.ambiguous else None),
+        failure=suspect,
+        headline=with_source_lines(suspicion, failures),
+        because=(*suspicion.because, *filter(None, [caught_error]), *describe_secondary_failures(others, since=None)),
+        followed=_ranks(others),
+        alike=tuple(ranks),
+        same_as=f"{suspicion.kind}|{format_ranks(ranks) if ranks else 'nobody'}|"
+        f"{mask_numbers(suspicion.collective or '')}|"
+        f"{suspicion.where or ''}",
+    )
 
 
-def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
-    """Handle purely secondary failures: either ranks timed out on an absent peer, or a peer vanished unreported."""
+def _as_evidence_of_hang(suspect: Failure, suspicion: Suspected) -> Failure:
+    """Return the failure of a hung rank without the fields that would mislead."""
+    # The suspect has caught its exception and stalled afterwards, so the place of the stall is what matters.
+    if suspect.noticed:
+        suspect = replace(suspect, kind=FailureKind.HUNG, where=suspicion.where or suspect.where)
+    # The host of a stalled GPU has run ahead, so its batch and collective are no evidence.
+    if suspicion.on_device:
+        suspect = replace(suspect, batch=None, collective=None)
+    # In a deadlock or mismatch, `sides` has a rank of each party. If it is `ambiguous` which party is wrong, this
+    # rank may be healthy, and its batch must not be blamed.
+    if suspicion.sides and suspicion.ambiguous:
+        suspect = replace(suspect, batch=None)
+    return suspect
+
+
+def secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
+    """Find the cause if the ranks report only lost peers or timeouts. Such failures have the weight ECHO."""
     secondary = [failure for failure in ordered if weigh(failure) is Weight.ECHO]
     first = secondary[0]
+    if is_collective_timeout(first):
+        return _timeout_verdict(secondary, ordered)
+
     others = [failure for failure in ordered if failure is not first]
+    reasons = (
+        f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first",
+        "the lost peer left no exit code or error report",
+        *describe_secondary_failures(others, since=first.at),
+    )
+    return _first_to_notice_verdict(first, ordered, FaultClass.CRASH, reasons)
 
-    def blame_first(fault: FaultClass, *reasons: str) -> Verdict:
-        return Verdict(
-            fault=fault,
-            rank=first.rank,
-            node=first.node,
-            failure=first,
-            headline=format_headline(first),
-            because=reasons,
-            followed=_ranks(others),
-            alike=(first.rank,),
-            same_as=failure_signature(first),
-        )
 
-    if not is_collective_timeout(first):
-        return blame_first(
-            FaultClass.CRASH,
-            f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first",
-            "the lost peer left no exit code or error report",
-            *describe_secondary_failures(others, since=first.at),
-        )
-
-    # The waiting ranks have timed out on those that were in no collective, and alive until zrun ended them.
-    absent = [failure for failure in ordered if weigh(failure) is Weight.OURS and failure.collective is None]
+def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure]) -> Verdict:
+    """Blame the ranks for which the `secondary` ones have waited until their collective timed out."""
+    first = secondary[0]
     waiting = format_ranks(failure.rank for failure in secondary)
     where = f" in {first.collective}" if first.collective else ""
     waited = f"{waiting} waited{where} until the collective timed out"
+
+    # A rank was absent if it was in no collective, and alive until zrun ended it (the weight OURS).
+    absent = [failure for failure in ordered if weigh(failure) is Weight.OURS and failure.collective is None]
     if not absent:
-        return blame_first(FaultClass.HANG, f"{waited}; no rank is known to have died")
+        return _first_to_notice_verdict(first, ordered, FaultClass.HANG, (f"{waited}; no rank is known to have died",))
 
     culprit = absent[0]
     place = f" ({format_call(culprit.where, find_call(culprit))})" if culprit.where else ""
@@ -281,6 +204,35 @@ def _secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     )
 
 
+def _first_to_notice_verdict(
+    first: Failure, ordered: Sequence[Failure], fault: FaultClass, reasons: tuple[str, ...]
+) -> Verdict:
+    """Name the rank that noticed the fault first, because nothing shows which rank has caused it."""
+    return Verdict(
+        fault=fault,
+        rank=first.rank,
+        node=first.node,
+        failure=first,
+        headline=format_headline(first),
+        because=reasons,
+        followed=_ranks(failure for failure in ordered if failure is not first),
+        alike=(first.rank,),
+        same_as=failure_signature(first),
+    )
+
+
+def lost_node_verdict(lost: Sequence[str], failures: Sequence[Failure]) -> Verdict:
+    names = ", ".join(lost)
+    why = f"node {names} stopped responding and no rank reported a failure of its own"
+    verdict = _verdict_without_rank(failures, f"node {names} was lost", why, f"node lost|{names}")
+    return replace(verdict, fault=FaultClass.NODE, node=lost[0])
+
+
+def unknown_cause_verdict(failures: Sequence[Failure]) -> Verdict:
+    why = "no rank reported a failure of its own"
+    return _verdict_without_rank(failures, "the attempt ended for an unknown reason", why, "no trace")
+
+
 def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, same_as: str) -> Verdict:
     because = (why, *describe_secondary_failures(failures, since=None))
     return Verdict(
@@ -294,36 +246,6 @@ def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, 
         alike=(),
         same_as=same_as,
     )
-
-
-def _classify(cause: Failure, *, ran_before: bool) -> tuple[FaultClass, list[str]]:
-    """Return the fault's class, which selects the restart budget, and the reasons that go with it."""
-    match cause.kind:
-        case FailureKind.SETUP:
-            return FaultClass.SETUP, ["the job's setup command failed before any rank started"]
-        case FailureKind.LAUNCH if not ran_before:
-            return FaultClass.SETUP, ["the ranks could not be started"]
-        case FailureKind.LAUNCH:
-            fault = FaultClass.DISK if is_disk_full(cause) else FaultClass.CRASH
-            return fault, ["the ranks could not be started, but an earlier attempt has run here"]
-        case FailureKind.HUNG:
-            return FaultClass.HANG, []
-        case FailureKind.NODE:
-            return FaultClass.NODE, ["its ranks were healthy until the node failed"]
-        case FailureKind.PREEMPTED:
-            return FaultClass.PREEMPTION, [
-                f"preemption notice on node {cause.node}: {truncate_line(cause.message or '')}"
-            ]
-        case FailureKind.EARLY:
-            return FaultClass.CRASH, ["a rank that exits early blocks the other ranks, whatever its exit code"]
-        case _:
-            pass
-
-    if is_out_of_memory(cause):
-        return FaultClass.OOM, [describe_out_of_memory(cause)]
-    if is_disk_full(cause):
-        return FaultClass.DISK, describe_full_disks(cause) or [DISK_IS_FULL]
-    return FaultClass.CRASH, [*explain_crash(cause), *describe_full_disks(cause)]
 
 
 def _ranks(failures: Iterable[Failure]) -> tuple[int, ...]:

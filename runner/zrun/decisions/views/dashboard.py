@@ -17,10 +17,13 @@ from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.views.cache import attempt_summary
+from zrun.decisions.views.checkpoints import checkpoints_view, common_snapshot_step
 from zrun.decisions.views.findings import findings_view
 from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.incidents import WallClock, hung_ranks, incident_summary, truncate_strings
 from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.next_step import next_step
+from zrun.decisions.views.nodes import rank_view
 from zrun.decisions.views.rank_exits import rank_exits_view
 from zrun.decisions.views.rank_grid import ranks_view
 from zrun.decisions.views.ranks import NodeRows, pace, select_rows
@@ -28,17 +31,7 @@ from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.save_time import SaveSeconds
 from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.decisions.views.standstill import ADVANCING, Standstill
-from zrun.decisions.views.status import (
-    checkpoints_view,
-    common_snapshot_step,
-    next_step,
-    overdue_view,
-    rank_view,
-    reached_step,
-    restarts_view,
-    risks_view,
-    wall_times,
-)
+from zrun.decisions.views.status import overdue_view, reached_step, restarts_view, risks_view, wall_times
 
 _MOST_ATTEMPTS: Final = 200
 _MOST_INCIDENTS: Final = 200

@@ -17,7 +17,7 @@ from zrun.decisions.views.account import describe_skipped, itemize_cost, without
 from zrun.decisions.views.cost import incident_cost
 from zrun.decisions.views.incidents import incident_summary
 from zrun.decisions.views.losses import bad_losses_view
-from zrun.decisions.views.status import fatal_incident, next_step
+from zrun.decisions.views.next_step import fatal_incident, next_step
 
 SUSPICION_S: Final = 30.0
 """How long an unproven hang must last before it is reported. Most pauses end by themselves."""

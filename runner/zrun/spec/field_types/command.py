@@ -12,9 +12,10 @@ from typing import Any, Final
 
 from zrun.spec.field_types.kinds import BAD, OMIT, Kind, ListOf, describe_node
 from zrun.spec.field_types.values import TEXT
+from zrun.spec.syntax.folding import unfold
 from zrun.spec.syntax.nodes import Node, Scalar, SequenceNode
 from zrun.spec.syntax.problem import Problems, Wrong, quoted, validate_text
-from zrun.spec.syntax.shell_words import split, unfold
+from zrun.spec.syntax.shell_words import split
 from zrun.spec.syntax.variables import Variables, check_length
 
 EXAMPLE: Final = "a script, -m module or launcher command, with its arguments, for example: train.py --lr 1e-4"

@@ -29,7 +29,7 @@ from zrun.capture.variables.graph import Node
 from zrun.capture.variables.views.view import Kind
 from zrun.state.attributes.attribute_values import find_class
 from zrun.state.data import worker_generators
-from zrun.state.data.walker import set_attribute
+from zrun.state.data.object_access import set_attribute
 
 
 def assemble(node: Node, items: list[Any]) -> Any:

@@ -26,7 +26,7 @@ from zrun.capture.variables.restoring.overrides import Overrides
 from zrun.capture.variables.views.view import Kind, View
 from zrun.capture.variables.views.viewer import Viewer
 from zrun.state.attributes.attribute_values import find_class
-from zrun.state.data.walker import set_attribute
+from zrun.state.data.object_access import set_attribute
 from zrun.watch.objects.shards import is_sharded
 
 

@@ -16,7 +16,7 @@ from zrun.capture.variables import atoms, caches
 from zrun.capture.variables.atoms import MISSING, name_of
 from zrun.capture.variables.views.services import is_plain_library
 from zrun.capture.variables.views.view import Kind, View, state_attributes
-from zrun.state.data.walker import members_of
+from zrun.state.data.object_access import members_of
 
 
 def view_callable(value: Any, own: OwnCode) -> View:

@@ -20,7 +20,7 @@ import torch
 from zrun.capture.variables import bulk
 from zrun.capture.variables.atoms import name_of
 from zrun.capture.variables.views.view import Kind, UnseenError, View
-from zrun.state.data.walker import dict_of
+from zrun.state.data.object_access import dict_of
 
 _LOOKED_AT_ROWS: Final = 4
 _COMPARED_MAP_BYTES: Final = 64 << 20

@@ -25,7 +25,7 @@ import torch
 
 from zrun.capture.script import frames
 from zrun.core.compat import StrEnum
-from zrun.state.data.walker import attributes_of
+from zrun.state.data.object_access import attributes_of
 
 
 class Kind(StrEnum):

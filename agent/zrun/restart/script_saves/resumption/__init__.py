@@ -2,7 +2,8 @@
 
 An unedited script does not tell zrun that it has resumed. zrun infers it from the files that the script reads.
 
-    machine.py    the states and the rules, without I/O; start here
+    machine.py    the rules, without I/O; start here
+    states.py     the states and their transitions
     events.py     what the machine is told
     actions.py    what it asks for in return
     shell.py      `Resumption`, which other code calls: it sends the events and carries out the actions

@@ -2,115 +2,32 @@
 
 A read of a checkpoint before the first step is a resume, whichever rank makes it. But a plain loop may take a few steps
 to warm up before it loads. So the decision can wait until step `WARM_UP_STEPS`, the script's first save or its end,
-whichever comes first. A read during those steps counts once the weights are those of the save. The usual paths are:
-
-    an ordinary resume       SET_UP -> SET_UP_LOADED -> WARM_UP_LOADED -> RESUMED
-    a load after a warm-up   SET_UP -> WARM_UP -> WARM_UP_LOADED -> RESUMED
-    no load                  SET_UP -> WARM_UP -> NOT_RESUMED
-
-If no later load is possible, the warm-up ends with the first step. A script that reaches NOT_RESUMED although it had a
-checkpoint has *started over*. zrun *refuses* that, by raising an error, if a restart could make the script load in
-another way. Otherwise it reports a resume risk.
+whichever comes first. A read during those steps counts once the weights are those of the save.
 """
 
-from enum import IntEnum, auto
 from typing import Final
 
 from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.actions import Action
 from zrun.restart.script_saves.resumption.events import DecisionPoint, Event
+from zrun.restart.script_saves.resumption.states import LOADED, STEPPED, TRANSITIONS, ResumeState, Trigger
 from zrun.restart.verify.resume import Resume
 
 WARM_UP_STEPS: Final = 25
 
 
-class ResumeState(IntEnum):
-    """Where one process stands. Every step looks this up in a set, and an IntEnum is hashed without a Python call."""
-
-    SET_UP = auto()
-    """The script has taken no step, and has loaded nothing."""
-    SET_UP_LOADED = auto()
-    """It has taken no step, and a checkpoint was read or zrun's state was restored."""
-    WARM_UP = auto()
-    """It has taken steps, and may still load a checkpoint."""
-    WARM_UP_LOADED = auto()
-    """It has taken steps, and a load was seen, but its weights may not show that yet."""
-    RESUMED = auto()
-    """It trains on from an earlier attempt's state."""
-    NOT_RESUMED = auto()
-    """It trains from the beginning, as in every first attempt."""
-    WILL_RESUME = auto()
-    """Like RESUMED, but decided before this process took a step: by a framework's choice, or by other processes."""
-    WILL_NOT_RESUME = auto()
-    """Like NOT_RESUMED, but decided before this process took a step."""
-
-
-class Trigger(IntEnum):
-    """What moves the machine from one state to another."""
-
-    STEP = auto()
-    """The first step is complete."""
-    LOAD = auto()
-    """A load counts. This can follow the decision, as when zrun restores a later training of the script."""
-    DECIDE = auto()
-    """The wait for a load is over."""
-    GIVE_UP = auto()
-    """The training goes on without its checkpoint, whatever was read before."""
-
-
-TRANSITIONS: Final = {
-    (ResumeState.SET_UP, Trigger.STEP): ResumeState.WARM_UP,
-    (ResumeState.SET_UP, Trigger.LOAD): ResumeState.SET_UP_LOADED,
-    (ResumeState.SET_UP, Trigger.DECIDE): ResumeState.WILL_NOT_RESUME,
-    (ResumeState.SET_UP, Trigger.GIVE_UP): ResumeState.WILL_NOT_RESUME,
-    (ResumeState.SET_UP_LOADED, Trigger.STEP): ResumeState.WARM_UP_LOADED,
-    (ResumeState.SET_UP_LOADED, Trigger.DECIDE): ResumeState.WILL_RESUME,
-    (ResumeState.SET_UP_LOADED, Trigger.GIVE_UP): ResumeState.WILL_NOT_RESUME,
-    (ResumeState.WARM_UP, Trigger.LOAD): ResumeState.WARM_UP_LOADED,
-    (ResumeState.WARM_UP, Trigger.DECIDE): ResumeState.NOT_RESUMED,
-    (ResumeState.WARM_UP, Trigger.GIVE_UP): ResumeState.NOT_RESUMED,
-    (ResumeState.WARM_UP_LOADED, Trigger.DECIDE): ResumeState.RESUMED,
-    (ResumeState.WARM_UP_LOADED, Trigger.GIVE_UP): ResumeState.NOT_RESUMED,
-    (ResumeState.RESUMED, Trigger.GIVE_UP): ResumeState.NOT_RESUMED,
-    (ResumeState.NOT_RESUMED, Trigger.LOAD): ResumeState.RESUMED,
-    (ResumeState.WILL_RESUME, Trigger.STEP): ResumeState.RESUMED,
-    (ResumeState.WILL_RESUME, Trigger.GIVE_UP): ResumeState.WILL_NOT_RESUME,
-    (ResumeState.WILL_NOT_RESUME, Trigger.STEP): ResumeState.NOT_RESUMED,
-    (ResumeState.WILL_NOT_RESUME, Trigger.LOAD): ResumeState.WILL_RESUME,
-}
-"""A trigger that is not listed for a state leaves it unchanged."""
-
-STEPPED: Final = frozenset(
-    {ResumeState.WARM_UP, ResumeState.WARM_UP_LOADED, ResumeState.RESUMED, ResumeState.NOT_RESUMED}
-)
-UNDECIDED: Final = frozenset(
-    {ResumeState.SET_UP, ResumeState.SET_UP_LOADED, ResumeState.WARM_UP, ResumeState.WARM_UP_LOADED}
-)
-LOADED: Final = frozenset(
-    {ResumeState.SET_UP_LOADED, ResumeState.WARM_UP_LOADED, ResumeState.RESUMED, ResumeState.WILL_RESUME}
-)
-WARMING_UP: Final = STEPPED & UNDECIDED
-
-
 class ResumeMachine:
-    """Takes each event in `handle`, moves along `TRANSITIONS`, and returns the actions to carry out.
+    """Takes each event in `handle`, moves to the next state (states.py), and returns the actions to carry out.
 
-    Some actions are questions, which shell.py answers with a further event. A script that never loads meets them all:
-
-        action                  question                                    answer
-        AssessLaterLoad         May the script still load a checkpoint?     LaterLoadAssessed
-        PrepareDecision         Has another rank loaded one meanwhile?      LoadSeen if so, and then DecisionDue
-        FindIgnoredCheckpoint   Was there one to load?                      CheckpointIgnored if so
-        SeekAnotherWay          Could a restart make the script load it?    StartOverRefused or StartOverAccepted
-
-    During a warm-up, `WatchNextUpdate` has the script's reads examined again, and leads to the event `UpdateBegins`.
+    Some actions are questions, which shell.py answers with a further event. `handle` lists the events in the order in
+    which they usually come.
     """
 
     def __init__(self) -> None:
         self.state = ResumeState.SET_UP
         self.refusal: BaseException | None = None
-        """The error with which a start over was refused. Every further update raises it again."""
-        self._unconfirmed: Resume | None = None
+        """The error that has kept the script from training without its checkpoint. Each further update raises it."""
+        self._unapplied_read: Resume | None = None
         """A checkpoint that the script has read, but whose weights it does not have yet."""
 
         # No rule reads these two. They tell announcements/ whether the script's own way to resume has worked.
@@ -119,6 +36,7 @@ class ResumeMachine:
 
     def handle(self, event: Event) -> list[Action]:
         match event:
+            # The script loads, or zrun restores its own state.
             case events.LoadSeen():
                 self._move(Trigger.LOAD)
                 return []
@@ -129,6 +47,9 @@ class ResumeMachine:
             case events.ReadsExamined():
                 return self._judge_reads(event)
 
+            # The script trains. While it may still load, `WatchNextUpdate` has its reads examined again, and leads
+            # to `UpdateBegins`. After that, `PrepareDecision` looks for a load by another rank, and leads to
+            # `DecisionDue`.
             case events.FirstStepTaken():
                 self._move(Trigger.STEP)
                 return [actions.RecordFirstStep(), self._after_first_step(event)]
@@ -136,9 +57,11 @@ class ResumeMachine:
                 return [actions.WatchNextUpdate() if event.is_possible else actions.PrepareDecision()]
             case events.UpdateBegins():
                 return [self._before_update(event)]
-
             case events.DecisionDue():
                 return self._decide(event)
+
+            # The script had a checkpoint, but *starts over*. zrun refuses that with an error if a restart could make
+            # it load in another way. Otherwise zrun accepts it, and reports a resume risk.
             case events.CheckpointIgnored():
                 return self._start_over(event)
             case events.StartOverRefused():
@@ -147,7 +70,9 @@ class ResumeMachine:
             case events.StartOverAccepted():
                 self._move(Trigger.GIVE_UP)
                 return [actions.ReportStartOver(event.path, event.advice)]
-            case events.DecidedByOthers():  # this is a worker of the script, and earlier processes have decided
+
+            # This process is a worker of the script, and earlier processes have made the decision.
+            case events.DecidedByOthers():
                 self._move(Trigger.DECIDE)
                 return [actions.StopWatching()]
 
@@ -169,10 +94,10 @@ class ResumeMachine:
 
         # The script has read the file, but may not have applied it yet. Neither accept the read nor fail, but wait.
         if event.weights_differ:
-            self._unconfirmed = event.resume
+            self._unapplied_read = event.resume
             return []
 
-        self._unconfirmed = None
+        self._unapplied_read = None
         if has_stepped:
             return [actions.AcceptReads(has_reference), *self._confirm_late_load()]
         return [actions.AcceptReads(has_reference)]
@@ -186,9 +111,9 @@ class ResumeMachine:
     def _after_first_step(self, event: events.FirstStepTaken) -> Action:
         if event.in_framework:  # a framework has finished loading before its first step
             return actions.PrepareDecision()
-        if self._unconfirmed is not None:
+        if self._unapplied_read is not None:
             return actions.WatchNextUpdate()
-        return actions.AssessLaterLoad()
+        return actions.AssessLaterLoad()  # may the script still load? The answer is `LaterLoadAssessed`
 
     def _before_update(self, event: events.UpdateBegins) -> Action:
         if self.refusal is not None:  # the script has caught it, or it was raised in another thread
@@ -199,14 +124,15 @@ class ResumeMachine:
 
     def _decide(self, event: events.DecisionDue) -> list[Action]:
         """Conclude whether the attempt has resumed. A later read changes nothing."""
-        if self._unconfirmed is not None and (self.state in LOADED or event.is_told_to_load):
+        if self._unapplied_read is not None and (self.state in LOADED or event.is_told_to_load):
             # The script was meant to resume and has read a checkpoint, but still has other weights. Count that as a
             # resume, so that the verifier reports the wrong weights.
-            return [*self._confirm_late_load(), actions.VerifyNow(self._unconfirmed)]
+            return [*self._confirm_late_load(), actions.VerifyNow(self._unapplied_read)]
 
         self._move(Trigger.DECIDE)
         if self.state in LOADED:
             return [actions.StopWatching()]
+        # Nothing was loaded. If there was a checkpoint to load, the answer is `CheckpointIgnored`.
         return [actions.StopWatching(), actions.FindIgnoredCheckpoint(event.occasion)]
 
     def _start_over(self, event: events.CheckpointIgnored) -> list[Action]:
@@ -218,4 +144,4 @@ class ResumeMachine:
             return []
         if event.occasion is DecisionPoint.END:  # the training is done, so it is too late to refuse it
             return self.handle(events.StartOverAccepted(event.path))
-        return [actions.SeekAnotherWay(event.path)]
+        return [actions.SeekAnotherWay(event.path)]  # the answer is `StartOverRefused` or `StartOverAccepted`

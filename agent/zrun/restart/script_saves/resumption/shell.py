@@ -19,7 +19,8 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
-from zrun.restart.script_saves.resumption.machine import LOADED, STEPPED, UNDECIDED, WARMING_UP, ResumeMachine
+from zrun.restart.script_saves.resumption.machine import ResumeMachine
+from zrun.restart.script_saves.resumption.states import LOADED, STEPPED, UNDECIDED, WARMING_UP
 from zrun.restart.verify.resume import Reload, Resume
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import RankContext

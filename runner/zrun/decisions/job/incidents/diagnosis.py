@@ -22,13 +22,14 @@ from zrun.decisions.job.recovery.outages import attribute_to_outage
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
+from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.classify import Weight, weigh
 from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits
 from zrun.decisions.root_cause.growth import attribute_to_growth
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
 from zrun.decisions.root_cause.own_exit import attribute_to_exit
 from zrun.decisions.root_cause.refusal import attribute_to_refusal
-from zrun.decisions.root_cause.verdict import Verdict, find_root_cause
+from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import IDLE_PAUSE_S
 

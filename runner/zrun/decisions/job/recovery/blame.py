@@ -1,12 +1,7 @@
 """Decides whether a failure is a bug, bad data or chance. lasting_failures.py acts on the answer.
 
-This module orders the evidence that its neighbours find:
-
-- A `QuarantineDecision` proposes to leave out a batch or sample that has ended enough attempts (its *strikes*). With
-  `lift`, it takes data back instead, because leaving that data out has not helped.
-- An `Occurrence` is an attempt that the same error has ended. Its `alike` has the failures of all ranks with that
-  error.
-- `verdict.same_as` is the signature of this failure, and `job.spent.same_as` that of the previous one.
+Say that a rank raises on batch 57. Once, that may be chance, and the job restarts. If that batch keeps failing, it is
+bad data, which can be left out, or *quarantined*. If the error then comes without the batch too, it is a bug.
 """
 
 from dataclasses import dataclass, replace
@@ -70,47 +65,41 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     The first rule that applies decides. Direct evidence comes before patterns, and every sign of a bug comes before
     the skip of a batch, because that changes the training and can hide the bug.
 
-    1. Data was left out, and the error came all the same: a bug. It is first, because that data must be taken back.
-    2. A sample cannot be read: bad data, once that has repeated. Two ranks may each have such a sample.
-    3. The error comes at one place of each epoch: a bug, although the job makes progress.
-    4. Several ranks raise it on different data: no batch is to blame. A passing fault may hit all ranks too, so it is
-       a bug only once it has repeated, or if the job has never finished a step and so has nothing to lose.
-    5. The same batch has failed again: bad data, unless no rank has ever got through a batch.
-    6. A device error has no known step or batch yet: undecided.
-    7. The script cannot start, its ranks disagree, or the failure has repeated without progress: a bug.
-    8. Anything else is chance, which the budgets limit.
-
     Outages, broken hardware and the user's `restart.rules` have been dealt with before.
     """
-    # Before V8, attempts were not compared. An empty history turns off rules 3 and 4, and the exception in rule 5.
+    # The history has an `Occurrence` for each attempt that this error has ended, oldest first. Before V8, attempts
+    # were not compared, so the rules that need a history do not apply.
     history = []
     if job.policy >= Policy.V8 and verdict.failure is not None:
         history = find_occurrences(job, verdict.failure)
+
+    # A sample or batch is proposed for quarantine once it has ended enough attempts, its *strikes*.
     sample_decision = decide_for_samples(job, incident)
     quarantine = sample_decision or decide_quarantine(job, attempt, verdict)
 
-    # Rule 1: leaving out data has not helped.
+    # Rule 1: data was left out, and the error came all the same. The proposal is then to `lift` that quarantine.
     if quarantine is not None and quarantine.lift:
         return _blame_code_after_skip(job, quarantine, history)
 
     # Rule 2: an unreadable sample is left out once it has enough strikes. Until then, the job is retried.
+    # This comes before rule 4, because two ranks may each have such a sample.
     if sample_decision is not None:
         return Blame(Culprit.BAD_DATA, sample_decision.reason, sample_decision.hint, sample_decision)
     if quarantine is None and awaits_next_strike(job, incident):
         return Blame(Culprit.UNDECIDED)
 
-    # Rule 3: the error returns in each epoch.
+    # Rule 3: an error that returns in each epoch is a bug, although the job makes progress.
     if recurs_in_each_epoch(history):
         return _blame_place_in_epoch(history)
 
-    # Rule 4: several ranks had it on different data.
+    # Rule 4: if several ranks had the error on different data, no batch is to blame.
     in_this_step = [occurrence for occurrence in history if occurrence.step == history[-1].step]
     if blame := _judge_several_ranks(job, in_this_step):
         return blame
 
-    # Rule 5: the same batch has failed again.
+    # Rule 5: a batch that has failed again is bad data, unless no rank has ever got through a batch.
     if quarantine is not None:
-        if blame := _judge_first_step(job, in_this_step):
+        if blame := _blame_bug_in_first_step(job, in_this_step):
             return blame
         return Blame(Culprit.BAD_DATA, quarantine.reason, quarantine.hint, quarantine)
 
@@ -119,28 +108,14 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if steps_to_synchronize(job, verdict.failure) or is_newly_located(job, attempt, verdict.failure):
         return Blame(Culprit.UNDECIDED)
 
-    # Rule 7: another attempt would fail in the same way.
+    # Rule 7: it is a bug if the script cannot start, its ranks disagree, or the failure repeats without progress.
     if reason := describe_start_error(job, attempt, incident, verdict) or reason_not_to_start_over(job, incident):
         return Blame(Culprit.BUG, reason)
     if _has_repeated_without_progress(job, attempt, incident, verdict):
         return _blame_repeat(history[-2:])
 
+    # Anything else is retried, as often as the restart budgets allow.
     return Blame(Culprit.CHANCE)
-
-
-def _bug(reason: str, occurrences: list[Occurrence]) -> Blame:
-    """Blame a bug, and say so if the step had the epoch's short last batch.
-
-    A rank reports a `usual_size` only for such a batch. A retry that has resumed just before the batch has seen no
-    other size, so any attempt's report counts.
-    """
-    sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
-    usual_size = next(filter(None, sizes), None)
-    if usual_size is None:
-        return Blame(Culprit.BUG, reason)
-
-    reason += f"; the step has the epoch's short last batch, with fewer than the usual {usual_size} samples"
-    return Blame(Culprit.BUG, reason, _SHORT_BATCH_HINT)
 
 
 def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occurrence]) -> Blame:
@@ -153,17 +128,6 @@ def _blame_code_after_skip(job: Job, data: QuarantineDecision, history: list[Occ
     return blame
 
 
-def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
-    """Blame a bug for the same failure in two attempts without progress (rule 7).
-
-    A retry that has resumed just before the error may not know its step. The blame then refers to the earlier incident.
-    """
-    blame = _bug("deterministic: the same failure twice without progress in between", occurrences)
-    if len(occurrences) == 2 and occurrences[1].failure.step is None:
-        return replace(blame, first_incident=occurrences[0].incident.number)
-    return blame
-
-
 def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
     """Blame a bug for an error that returns in each epoch or after each save (rule 3)."""
     first = next(occurrence for occurrence in history if occurrence.step)
@@ -173,7 +137,7 @@ def _blame_place_in_epoch(history: list[Occurrence]) -> Blame:
         reason += ", at the same place in its epoch"
     else:  # it follows the saves, of which one epoch may have several
         reason += ", so each restart only postpones it"
-    return replace(_bug(reason, history[-1:]), first_incident=first.incident.number)
+    return replace(_blame_bug(reason, history[-1:]), first_incident=first.incident.number)
 
 
 def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | None:
@@ -185,12 +149,15 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
     if evidence is None or job.spec is None:
         return None
 
-    ranks = format_ranks(failure.rank for failure in evidence.alike)
+    ranks = format_ranks(failure.rank for failure in evidence.alike)  # all ranks that had this error
     circumstance = "outside a step" if evidence.failure.after_step else "on different data"
     reason = f"a bug: {ranks} had the same error {circumstance}"
-    if len(occurrences) > 1:
-        return _bug(f"{reason}, and a retry failed at the same step", occurrences)
 
+    # A passing fault may hit all ranks too, so the error counts as a bug only once it has repeated.
+    if len(occurrences) > 1:
+        return _blame_bug(f"{reason}, and a retry failed at the same step", occurrences)
+
+    # But a job that has never finished a step has nothing to lose, and fails at once.
     has_asked_for_restarts = job.spec.restart.policy != "auto"
     if is_script_exception(evidence) and is_in_first_step(job, evidence.failure) and not has_asked_for_restarts:
         return Blame(Culprit.BUG, f"{reason} in the job's first step, so it is not retried")
@@ -206,16 +173,19 @@ def _is_independent_of_data(occurrence: Occurrence) -> bool:
     return may_be_bug and occurrence.step > 0 and occurrence.is_on_different_data
 
 
-def _judge_first_step(job: Job, occurrences: list[Occurrence]) -> Blame | None:
-    """Refuse the skip if every rank has failed in the job's first step, since nothing shows that the code can work."""
+def _blame_bug_in_first_step(job: Job, occurrences: list[Occurrence]) -> Blame | None:
+    """Blame a bug if all ranks have failed in the job's first step (rule 5): nothing shows that the code can work."""
     if len(occurrences) < 2:
         return None
 
-    attempt, _, failure = occurrences[-1]
+    latest = occurrences[-1]
+    failure = latest.failure
     ranks = {other.rank for occurrence in occurrences for other in occurrence.alike}
-    is_on_all_ranks = len(ranks) == attempt.world
-    # A sample that cannot be read is evidence against the data.
-    if not is_on_all_ranks or not is_in_first_step(job, failure) or failure.sample is not None or failure.outage:
+    is_on_all_ranks = len(ranks) == latest.attempt.world
+    if not is_on_all_ranks or not is_in_first_step(job, failure):
+        return None
+    # An unreadable sample or an outage explains the failure without a bug.
+    if failure.sample is not None or failure.outage:
         return None
 
     if is_out_of_memory(failure):
@@ -229,7 +199,34 @@ def _has_repeated_without_progress(job: Job, attempt: AttemptRecord, incident: I
 
     # Unexplained hangs all look alike, so a second one proves no bug.
     is_inconclusive = may_be_coincidence(verdict.failure) or is_unexplained_hang(job, attempt, incident)
+    # `same_as` is the signature of a failure, and `job.spent` has that of the previous one.
     return verdict.same_as == job.spent.same_as and not is_inconclusive
+
+
+def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
+    """Blame a bug for the same failure in two attempts without progress (rule 7).
+
+    A retry that has resumed just before the error may not know its step. The blame then refers to the earlier incident.
+    """
+    blame = _blame_bug("deterministic: the same failure twice without progress in between", occurrences)
+    if len(occurrences) == 2 and occurrences[1].failure.step is None:
+        return replace(blame, first_incident=occurrences[0].incident.number)
+    return blame
+
+
+def _blame_bug(reason: str, occurrences: list[Occurrence]) -> Blame:
+    """Blame a bug, and say so if the step had the epoch's short last batch.
+
+    A rank reports a `usual_size` only for such a batch. A retry that has resumed just before the batch has seen no
+    other size, so any attempt's report counts.
+    """
+    sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
+    usual_size = next(filter(None, sizes), None)
+    if usual_size is None:
+        return Blame(Culprit.BUG, reason)
+
+    reason += f"; the step has the epoch's short last batch, with fewer than the usual {usual_size} samples"
+    return Blame(Culprit.BUG, reason, _SHORT_BATCH_HINT)
 
 
 def made_progress(attempt: AttemptRecord) -> bool:

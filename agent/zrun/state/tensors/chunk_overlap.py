@@ -1,0 +1,52 @@
+"""Finds and copies what a stored chunk of a tensor has in common with the shard that a rank wants.
+
+If the chunk has the elements 2 to 5 of a vector and the shard 4 to 7, their overlap is `[(4, 6)]`. The chunk's last two
+elements then become the shard's first two.
+"""
+
+import torch
+
+from zrun.formats.checkpoint.manifest import Chunk
+from zrun.watch.objects.shards import Shard
+
+Bounds = list[tuple[int, int]]
+"""A part of a tensor: its [begin, end) along each axis, counted in the whole tensor."""
+
+
+def find_overlap(chunk: Chunk, shard: Shard) -> Bounds | None:
+    """Return the part of the tensor that both have, or None if they share nothing."""
+    if 0 in chunk.shape:
+        return None
+    shared: Bounds = []
+    for start, size, shard_start, length in zip(
+        chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True
+    ):
+        begin = max(start, shard_start)
+        end = min(start + size, shard_start + length)
+        if begin >= end:
+            return None
+        shared.append((begin, end))
+    return shared
+
+
+def part_of_shard(shard: Shard, overlap: Bounds) -> torch.Tensor:
+    """Return a view of the shard's elements within `overlap`."""
+    part = shard.local.detach()
+    for axis, (begin, end) in enumerate(overlap):
+        part = part.narrow(axis, begin - shard.offsets[axis], end - begin)
+    return part
+
+
+def copy_overlap(chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: Bounds, data: torch.Tensor) -> None:
+    """Copy the part of a chunk's bytes that belongs to the shard."""
+    staged = data.view(dtype).view(chunk.shape)
+    target = shard.local.detach()
+    for axis, (begin, end) in enumerate(overlap):
+        staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
+        target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
+    for axis, stride in enumerate(target.stride()):
+        if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
+            staged = staged.narrow(axis, 0, 1)
+            target = target.narrow(axis, 0, 1)
+    with torch.no_grad():
+        target.copy_(staged)

@@ -1,0 +1,82 @@
+"""Identifies the root cause among all failures of one attempt.
+
+When one rank dies, the others soon fail too. classify.py weighs each failure, and the earliest of those with the best
+weight is the cause. A suspected hang takes precedence unless that failure explains it. If all failures are secondary, a
+lost node or an absent rank is blamed. verdict.py builds the result.
+
+The weights are, from the best to the worst:
+
+    CAUSE   an error of the rank's own
+    EARLY   an exit with code 0 while the other ranks continued
+    WEAK    usually a consequence, such as a SIGTERM
+    ECHO    a secondary failure, which only reports a lost peer or a timeout
+    OURS    zrun has ended the rank
+"""
+
+from collections.abc import Sequence
+
+from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.decisions.events import Suspected
+from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.verdict import (
+    Verdict,
+    failure_verdict,
+    hang_verdict,
+    lost_node_verdict,
+    secondary_only_verdict,
+    unknown_cause_verdict,
+)
+
+
+def find_root_cause(
+    failures: Sequence[Failure],
+    suspicion: Suspected | None = None,
+    lost_nodes: Sequence[str] = (),
+    *,
+    ran_before: bool = False,
+) -> Verdict:
+    """Return the verdict for an attempt's failures and lost nodes.
+
+    `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
+    """
+    ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
+    likeliest = ordered[0] if ordered else None
+    # ECHO and OURS are never the rank's own doing.
+    own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
+
+    if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
+        return hang_verdict(suspicion, ordered)
+    if own_failure is not None:
+        return failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
+    if lost_nodes:
+        return lost_node_verdict(lost_nodes, ordered)
+    if likeliest is None or weigh(likeliest) is Weight.OURS:
+        return unknown_cause_verdict(ordered)
+    return secondary_only_verdict(ordered)
+
+
+def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
+    """Keep the last failure of each rank and node, since a later entry has better evidence."""
+    return list({(failure.rank, failure.node): failure for failure in failures}.values())
+
+
+def _outweighs_hang(likeliest: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
+    """Return whether the likeliest of the `failures` explains the incident better than the suspected hang."""
+    if likeliest is None or likeliest.kind is FailureKind.HUNG:
+        return False
+    # `noticed` describes an exception that the script has caught. The suspect stalled afterwards, so it did hang.
+    if likeliest.rank in suspicion.ranks and likeliest.noticed:
+        return False
+    # A node or the suspect itself has failed, which only looked like a hang.
+    if likeliest.kind is FailureKind.NODE or likeliest.rank in suspicion.ranks:
+        return True
+    # The suspect has merely exited early, while another rank has a real error.
+    if suspicion.kind == "early-exit" and weigh(likeliest) is Weight.CAUSE:
+        return True
+
+    # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.
+    has_ended_suspect = any(
+        failure.rank in suspicion.ranks and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
+        for failure in failures
+    )
+    return not (suspicion.provable or has_ended_suspect)

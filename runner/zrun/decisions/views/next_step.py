@@ -1,0 +1,89 @@
+"""Words the verdict's advice: what to do about a failure, and how to continue the job.
+
+Hints are written for a job file, and so say `zrun resume JOB`. A job that was typed as a command has `spec.torchrun`,
+and is continued by repeating that command. `for_torchrun_form` rewrites a hint accordingly.
+"""
+
+from typing import Final
+
+from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
+from zrun.core.resume_point import Obstacle, ResumeKind
+from zrun.core.states import JobState
+from zrun.decisions.job.recovery.resume_point import find_resume_point
+from zrun.decisions.job.state import Job
+from zrun.decisions.views.checkpoints import saved_view
+from zrun.decisions.views.resuming import describe_point
+from zrun.spec.job import Checkpoint, JobSpec
+
+_TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {setting}, then run `zrun resume {job}`"
+
+
+def next_step(job: Job) -> str | None:
+    """Return what the user should do next, or None if that is a plain `zrun resume`."""
+    hint = _failure_hint(job)
+    if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
+        return hint
+    # zrun has only observed the job, and has nothing to resume from. So the user continues as without zrun.
+    if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
+        return OBSERVED
+
+    # If the hint only says how to fix the failure, add how to continue from the checkpoint.
+    says_how_to_continue = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
+    if hint and not says_how_to_continue and not job.spec.observe and saved_view(job) is not None:
+        hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
+
+    point = find_resume_point(job)
+    if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
+        return _advise_restart_args(job, job.spec)
+    if job.spec.torchrun is not None:
+        return _advise_command(job, job.spec, hint)
+    return hint
+
+
+def _advise_restart_args(job: Job, spec: JobSpec) -> str:
+    """Advise on a job whose last restart has ignored the script's save, so that a plain resume would start over too."""
+    if spec.torchrun is None:
+        return _TELL_HOW.format(setting="restart.args", job=job.job)
+    return for_torchrun_form(_TELL_HOW.format(setting="--restart-args", job=job.job), job.job, spec.nodes_max)
+
+
+def _advise_command(job: Job, spec: JobSpec, hint: str | None) -> str:
+    """Advise on a job that was typed as a command."""
+    if job.state is JobState.PREEMPTED and not spec.observe:
+        return _advise_preempted_command(job, spec)
+    if job.state is JobState.FAILED and not hint and not _may_have_progress(job, spec):
+        return f"fix the cause, then {same_command(spec.nodes_max)}"
+    return for_torchrun_form(hint or "zrun resume", job.job, spec.nodes_max)
+
+
+def _advise_preempted_command(job: Job, spec: JobSpec) -> str:
+    """Advise repeating the command. After a preemption, it resumes without `--resume=JOB`."""
+    point = find_resume_point(job)
+    if point is not None and point.source is ResumeKind.START:
+        return f"{same_command(spec.nodes_max)}; the job will {describe_point(point)}"
+
+    began_with_fresh = job.attempts[0].fresh if job.attempts else job.fresh
+    remark = ", without --fresh" if began_with_fresh else " (--fresh starts over)"
+    return repeat_command(None, spec.nodes_max, remark)
+
+
+def _may_have_progress(job: Job, spec: JobSpec) -> bool:
+    """Whether the job has completed a step, or may have a save to resume from."""
+    has_own_directory = spec.checkpoint.dir != Checkpoint().dir  # it may hold saves from before this run
+    if job.checkpoints or job.script_save or has_own_directory:
+        return True
+    return any(attempt.reached for attempt in job.attempts)
+
+
+def _failure_hint(job: Job) -> str | None:
+    """What to do about a failed job that a plain `zrun resume` would not fix."""
+    if job.state is JobState.FAILED and job.current and job.current.fatal_risk:
+        return job.current.fatal_risk.hint or None
+    return (job.incidents[-1].hint or None) if fatal_incident(job) else None
+
+
+def fatal_incident(job: Job) -> int | None:
+    """Return the number of the incident that has failed the job. A job that a resume risk has failed has none."""
+    if job.state is not JobState.FAILED or not job.incidents or (job.current and job.current.fatal_risk):
+        return None
+    return job.incidents[-1].number
