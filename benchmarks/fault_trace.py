@@ -37,7 +37,7 @@ from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.membership.exclusion import can_replace
 from zrun.decisions.job.membership.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
 from zrun.decisions.policy import CURRENT_POLICY
-from zrun.decisions.scheduling import node_check
+from zrun.decisions.scheduling import node_check, running_check
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
 from zrun.wire.node_check import CheckOutcome
@@ -281,7 +281,7 @@ class ZrunJob:
         """Play the agents' answers to the real check, second by second."""
         nodes, broken, seconds = [*self.job.current.nodes, *self.job.spares], set(self.fleet.broken), self.seconds
         timeout_s, now, begun = self.spec.watchdog.node_check_s, self.now, {}
-        check = node_check.Check(nodes, timeout_s, now, partial(can_replace, self.job))
+        check = running_check.Check(nodes, timeout_s, now, partial(can_replace, self.job))
         while (verdict := check.poll(now)) is None:
             for test in check.tests:
                 reducing_at, works = begun.setdefault(test, now) + seconds["imports"], broken.isdisjoint(test.nodes)

@@ -12,7 +12,7 @@ destroying them, hands the newest complete one to the next attempt, and checks t
     trackers/        continues the runs of W&B, MLflow and TensorBoard
     loader_signals/  keeps a scheduler's SIGTERM from a loader's workers, so that the ranks reach their save
     drill/           a rank's part in `zrun drill`
-    bad_samples.py   reads another sample in the place of one that keeps raising
+    bad_samples.py   reads another sample in the place of one that keeps raising; substitutes.py chooses it
     losses.py        applies `data.on_bad_loss`
     sources.py       notices edits of the script between two attempts, with source_record.py
 

@@ -1,14 +1,10 @@
 """Reports a training sample that raises, and reads another in the place of one that the job has quarantined.
 
+Say that sample 7 cannot be decoded. The rank attaches its index to the error, and the coordinator may put it on the
+*quarantine*, a list that each later attempt gets in its settings. There, the batch [3, 7, 9] becomes [3, 3, 9].
+
 The index is exchanged in the rank, as it leaves the sampler. So batches keep their number and size, workers of any kind
 need no change, and the record of batches names what was really read.
-
-The substitute is another sample of the same batch, which therefore belongs to the same split and the same bucket of
-lengths or shapes. If sample 7 is bad, the batch [3, 7, 9] becomes [3, 3, 9]. A batch without another sample gets the
-*spare*, a readable sample that was reported along with the bad one.
-
-The *quarantine* is the coordinator's list of bad samples, which each attempt gets in its settings. It names a sample by
-its *source*, which identifies the dataset, and by its index below any wrappers such as `Subset`.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
@@ -19,6 +15,7 @@ from typing import Any
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
+from zrun.restart.substitutes import choose_substitute
 from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.guard import Guard
 from zrun.watch.pytorch.dataset_names import innermost_index
@@ -45,12 +42,12 @@ class BadSamples:
         self._training = training_of(rank)
         self.guard = Guard("replacing bad samples", rank.warn)
         self._roles = LoaderRoles(rank)
-        self._spares: dict[str, int] = {}
-        """By source, a sample that this process has read."""
         self._quarantined: dict[str, dict[int, BadSample]] = {}
-        """The bad samples, by source and then by index."""
+        """The bad samples, by their dataset's id (`source`), and then by index below any wrappers such as `Subset`."""
         for sample in samples_among(rank.settings.bad_samples):
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
+        self._spares: dict[str, int] = {}
+        """By source, a readable sample. It is reported with a bad one, to replace it in a batch that has no other."""
 
     def _is_active(self) -> bool:
         if self._training.source is StepSource.SESSION:
@@ -93,12 +90,7 @@ class BadSamples:
         for position, sample in enumerate(quarantined):
             if sample is None:
                 continue
-            if good_positions:
-                # Prefer the nearest good sample before the bad one: it had been read when the bad one raised.
-                earlier_positions = [good_position for good_position in good_positions if good_position < position]
-                new_batch[position] = batch[max(earlier_positions, default=good_positions[-1])]
-            else:
-                new_batch[position] = _choose_spare(dataset, batch[position], sample, bad)
+            new_batch[position] = choose_substitute(dataset, batch, position, good_positions, sample, bad)
             evidence.substitutes.add(new_batch[position])
             # Tell the verification of resumes that a step with this sample rightly differs from the earlier attempt's.
             samples.replaced.add(str(batch[position]))
@@ -114,12 +106,13 @@ class BadSamples:
         # `rounds` sees whether the script trains between reads, and so learns which loaders it trains on.
         self._roles.rounds.before_read(record)
         _, error = yield
-        evidence = record.parts.get(PassEvidence)
+        evidence = record.parts.get(PassEvidence)  # None if `request` has left the pass alone, as with a stream
         has_failed = error is not None and not isinstance(error, StopIteration)
-        if evidence is None or not has_failed:
-            self._roles.rounds.after_read(iterator, record, evidence, has_batch=error is None)
-        elif isinstance(error, Exception) and _may_be_from_sample(error):
-            self._report(iterator, record, evidence, error)
+        if has_failed and evidence is not None:
+            if isinstance(error, Exception) and _may_be_from_sample(error):
+                self._report(iterator, record, evidence, error)
+            return
+        self._roles.rounds.after_read(iterator, record, evidence, has_batch=error is None)
 
         # Remember a training sample that could be read, as the spare. Each pass renews it at its first read.
         if error is not None or evidence is None:
@@ -187,19 +180,6 @@ class BadSamples:
 def _may_be_from_sample(error: Exception) -> bool:
     """Return False for an error that may only be the result of a worker's death, which `DeadWorkers` reports."""
     return samples.is_from_dataset(error) or not worker_deaths.may_be_death(error)
-
-
-def _choose_spare(dataset: Any, index: int, sample: BadSample, bad: dict[int, BadSample]) -> int:
-    """Return the substitute for the bad sample at `index`: its spare, or the next sample after that which is not `bad`.
-
-    Without a spare, the search begins half a dataset away, because damaged files are often neighbours.
-    """
-    if sample.spare is not None and not hasattr(dataset, "__len__"):
-        return sample.spare
-    length = len(dataset)
-    first = index + length // 2 if sample.spare is None else sample.spare
-    candidates = ((first + offset) % length for offset in range(length))
-    return next((candidate for candidate in candidates if innermost_index(dataset, candidate) not in bad), index)
 
 
 def install(patches: Patches, rank: RankContext) -> None:

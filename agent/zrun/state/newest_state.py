@@ -11,7 +11,8 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.state.components.progress import Progress, RestoreResult
 from zrun.state.components.train_state import TrainState
-from zrun.state.disk.restore import Restorer, describe_missing
+from zrun.state.disk.listing import describe_missing
+from zrun.state.disk.restore import Restorer
 from zrun.state.snapshot.restore import SnapshotRestorer
 from zrun.state.snapshot.search import Gathered
 from zrun.watch.rank.consensus import Consensus

@@ -5,7 +5,7 @@ keeps the variables that this command had set, except for credentials. `restore`
 the files which the command had made are still as they were.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from zrun.core import env
@@ -53,6 +53,7 @@ def _must_withhold(name: str, text: str, secrets: Mapping[str, str]) -> bool:
 
 def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
     """Give this process the variables that the launch had, and return their names. Raises NotRepeatableError."""
+    # The first record has the variables to set. The second describes the files that words and variables had named.
     launch = launch_record.read(launch_record.locate(folder, FIRST_NODE))
     record = command_record.read(folder.root)
     if launch is None or record is None or record.identity is None:
@@ -64,19 +65,31 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
         name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()
     }
 
-    # Any word of the launch and any variable may name a file that the command had made. Pair each text with the Value
-    # that was recorded for it, which describes that file. The recorded words end with the launch's own.
-    words = record.identity.words[len(record.identity.words) - len(spec.run) :]
-    variables = record.identity.variables
-    values = [*zip(spec.run, words, strict=True), *((text, variables.get(name)) for name, text in restored.items())]
-
-    reader = Reader(Path(spec.workdir), env.snapshot(), began=0.0)  # so that every file is read by its content
-    for text, recorded in values:
-        if text and recorded and not _is_as_prepared(text, recorded, reader, Path(spec.workdir)):
-            raise NotRepeatableError(f"its command had made {_path_in(text)}, which is gone or has changed")
-
+    _check_files(spec, restored, record.identity.words, record.identity.variables)
     env.change(restored)
     return sorted(restored)
+
+
+def _check_files(
+    spec: JobSpec,
+    variables: Mapping[str, str | None],
+    recorded_words: Sequence[Value],
+    recorded_variables: Mapping[str, Value],
+) -> None:
+    """Raise NotRepeatableError if a file that the command had made for the launch is gone or has changed.
+
+    Any word of the launch and any variable may name such a file, as in `--config=/tmp/a.yaml`. The `Value` that was
+    recorded for it then has a digest of the file, as its `content`.
+    """
+    # The recorded words end with the launch's own.
+    launch_words = recorded_words[len(recorded_words) - len(spec.run) :]
+    word_pairs = list(zip(spec.run, launch_words, strict=True))
+    variable_pairs = [(text, recorded_variables.get(name)) for name, text in variables.items()]
+
+    reader = Reader(Path(spec.workdir), env.snapshot(), began=0.0)  # so that every file is read by its content
+    for text, recorded in [*word_pairs, *variable_pairs]:
+        if text and recorded and not _is_as_prepared(text, recorded, reader, Path(spec.workdir)):
+            raise NotRepeatableError(f"its command had made {_path_in(text)}, which is gone or has changed")
 
 
 def _is_as_prepared(text: str, before: Value, reader: Reader, workdir: Path) -> bool:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.running.run import read_request
-from zrun.cli.launcher.join import _check_same_job
+from zrun.cli.launcher.first_node import _check_same_job
 from zrun.cli.main import main
 from zrun.core.errors import UsageError
 from zrun.launch import rendezvous

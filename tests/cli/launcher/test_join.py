@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.launcher import join
+from zrun.cli.launcher import first_node, join
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.client.lookup import read_address, read_token
@@ -29,9 +29,9 @@ def folder(tmp_path, monkeypatch):
 )
 def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeypatch, submitted, place, kept):
     monkeypatch.setattr(join, "_HEALTH_S", 0.0)
-    monkeypatch.setattr(join._Job, "is_live", lambda _: False)
-    old = join._Job(folder.job, "http://first:1", "old", folder.root, "at noon")
-    new, ended = join._Job(folder.job, "http://first:2", "new", folder.root, submitted), []
+    monkeypatch.setattr(first_node.FirstNodeJob, "is_live", lambda _: False)
+    old = first_node.FirstNodeJob(folder.job, "http://first:1", "old", folder.root, "at noon")
+    new, ended = first_node.FirstNodeJob(folder.job, "http://first:2", "new", folder.root, submitted), []
     agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, send_signal=ended.append)
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
     old.publish(folder)
@@ -44,7 +44,7 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
 
 def test_a_shared_run_directory_is_left_to_the_first_node(folder):
     folder.spec_json.write_text("{}")
-    join._Job(folder.job, "http://first:1", "token", folder.root, None).publish(folder)
+    first_node.FirstNodeJob(folder.job, "http://first:1", "token", folder.root, None).publish(folder)
     join._note_state(folder, "train", JobState.RUNNING, "joined")
     assert list(folder.root.iterdir()) == [folder.spec_json]
 
@@ -62,11 +62,11 @@ def test_commands_claim_no_more_of_a_finished_job_than_this_node_knows(folder, c
 
 def wait_for_first_node(port, tmp_path, monkeypatch, timeout_s=600):
     """Try three times, and then learn that the launch was passed over."""
-    monkeypatch.setattr(join, "_EXPLAIN_S", 0.0)
-    monkeypatch.setattr(join, "_RETRY_S", 0.0)
+    monkeypatch.setattr(first_node, "_EXPLAIN_S", 0.0)
+    monkeypatch.setattr(first_node, "_RETRY_S", 0.0)
     rendezvous = Rendezvous("127.0.0.1", port, "", 1, None, timeout_s, 0)
     observer = SimpleNamespace(is_passed_over=iter([False, False, False, True]).__next__)
-    join._wait_for_job(JobSpec("train", []), rendezvous, tmp_path, "b", observer)
+    first_node.wait_for_job(JobSpec("train", []), rendezvous, tmp_path, "b", observer)
 
 
 def test_a_waiting_node_says_once_what_it_tried_and_what_the_answer_was(tmp_path, monkeypatch, capsys):
@@ -83,6 +83,6 @@ def test_a_waiting_node_says_once_what_it_tried_and_what_the_answer_was(tmp_path
 
 
 def test_a_waiting_node_says_that_a_name_does_not_resolve(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(join, "resolve", lambda _: [])
+    monkeypatch.setattr(first_node, "resolve", lambda _: [])
     wait_for_first_node(1, tmp_path, monkeypatch)
     assert "does not resolve" in capsys.readouterr().err

@@ -4,7 +4,8 @@ from itertools import combinations
 
 import pytest
 
-from zrun.decisions.scheduling.node_check import Check, PairResult, evaluate, first_round, second_round
+from zrun.decisions.scheduling.node_check import PairResult, evaluate, first_round, second_round
+from zrun.decisions.scheduling.running_check import Check
 from zrun.wire.node_check import CheckOutcome
 
 

@@ -11,9 +11,10 @@ from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.main import main
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.local import LocalDisk
-from zrun.formats.checkpoint import drafts, pruning
+from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
@@ -40,7 +41,7 @@ def commit(folder, job="golden"):
 
 def test_a_draft_is_an_unfinished_save_until_its_commit(folder):
     assert (scan(folder.parent), find_added(folder)) == ([], [])
-    assert pruning.unfinished(folder.parent) == [(folder, 7, 1)]
+    assert list_unfinished(folder.parent) == [(folder, 7, 1)]
     assert commit(folder) == [7]
     assert [path.name for path in folder.parent.glob("*/*.json")] == ["manifest.json"]
 

@@ -14,6 +14,7 @@ from tests.core import written
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pins, pruning
 from zrun.formats.checkpoint.directory import CONTROL, scan
+from zrun.formats.checkpoint.leftovers import list_leftovers
 from zrun.formats.checkpoint.retention import RetentionPolicy
 
 HOLD = "import sys, pathlib, zrun.core.storage.read_lock\nwith zrun.core.storage.read_lock.lock_shared(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()"
@@ -141,7 +142,7 @@ def test_leftovers_are_reported_with_their_age_and_size(folder: Path) -> None:
         for path in (folder / name / "rank-0.safetensors", folder / name):
             os.utime(path, (1000.0, 1000.0))
     (folder / CONTROL / "claim-2").write_text('{"resumed_from": 3}')
-    found = pruning.leftovers(folder, 1600.0)
+    found = list_leftovers(folder, 1600.0)
     assert [(one.path.name, one.bytes, one.age_s) for one in found] == [
         ("step-000009.attempt-1.tmp", 5, 600.0),
         ("step-000008.aa", 5, 600.0),
@@ -149,7 +150,7 @@ def test_leftovers_are_reported_with_their_age_and_size(folder: Path) -> None:
     ]
     assert found[0].what == "unfinished save of attempt 1, which is over"
     assert all(pruning.clear(folder, one) for one in found)
-    assert pruning.leftovers(folder, 1600.0) == []
+    assert list_leftovers(folder, 1600.0) == []
     assert steps(folder) == [3, 2, 1]
 
 
@@ -173,7 +174,7 @@ def test_a_replaced_checkpoint_with_added_files_is_set_aside_for_good(folder: Pa
     add_export(folder / "step-000001")
     warnings: list[str] = []
     assert not pruning.drop(folder, folder / "step-000001", warnings.append)
-    assert not any(pruning.clear(folder, one) for one in pruning.leftovers(folder, 0.0))
+    assert not any(pruning.clear(folder, one) for one in list_leftovers(folder, 0.0))
     (export,) = folder.rglob("export")
     assert (steps(folder), str(export.parent) in warnings[0]) == ([3, 2], True)
 

@@ -25,6 +25,7 @@ from zrun.convert.exporting import export_checkpoint
 from zrun.core.host import file_system
 from zrun.formats.checkpoint import frozen_store, manifest, pruning
 from zrun.formats.checkpoint.export import export
+from zrun.formats.checkpoint.leftovers import list_leftovers
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import frozen_writer
 from zrun.state.tensors.frozen_sources import ModelFiles
@@ -167,12 +168,12 @@ def test_the_store_is_a_leftover_once_no_checkpoint_refers_to_it(tmp_path):
     directory = tmp_path / "saved"
     first = Attempt(tmp_path, Tuned(1)).train()
     saved = first.save()
-    assert (pruning.leftovers(directory, time.time()), frozen_store.remove_unused(directory)) == ([], 0)
+    assert (list_leftovers(directory, time.time()), frozen_store.remove_unused(directory)) == ([], 0)
     aside = saved.path.rename(pruning.make_control_dir(directory, "after-step-000000.a") / saved.path.name)
     assert frozen_store.remove_unused(directory) == 0
     assert export_checkpoint(aside, tmp_path / "out", "torch").warnings == []
     shutil.rmtree(aside)
-    (leftover,) = pruning.leftovers(directory, time.time())
+    (leftover,) = list_leftovers(directory, time.time())
     assert pruning.clear(directory, leftover)
     assert stored_bytes(tmp_path) == 0
 

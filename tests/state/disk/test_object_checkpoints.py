@@ -18,8 +18,8 @@ from zrun.core.storage import object_store
 from zrun.core.storage.errors import RefusedError
 from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath, StoragePath, parse_location
-from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
@@ -126,11 +126,11 @@ def test_without_a_manifest_there_is_no_checkpoint_and_the_next_attempt_sweeps(s
     Opened().save(job, 1)
     ObjectStore("s3").write(HERE / "step-000002.attempt-1" / "rank-0.safetensors", b"half")
     assert found() == [("step-000001.attempt-1", "complete")]
-    assert [(path.name, step, attempt) for path, step, attempt in pruning.unfinished(HERE)] == [
+    assert [(path.name, step, attempt) for path, step, attempt in list_unfinished(HERE)] == [
         ("step-000002.attempt-1", 2, 1)
     ]
     assert "step-000002.attempt-1" in Opened(2, resumed=1).warned[0]
-    assert pruning.unfinished(HERE) == []
+    assert list_unfinished(HERE) == []
 
 
 @pytest.mark.long
@@ -235,5 +235,5 @@ def test_a_rank_killed_in_mid_upload_is_never_seen(s3: S3Server, tmp_path: Path,
     _, resumed = attempts(tmp_path / "again", nobody, {"world": 2, "total": 4, "rows": rows})
     assert (resumed["statuses"], min(resumed["steps"])) == ([0, 0], 2 if committed else 0), resumed
     assert resumed["steps"][min(resumed["steps"])] == killed["steps"][min(resumed["steps"])]
-    assert (s3.uploads(), pruning.unfinished(HERE)) == ([], [])
+    assert (s3.uploads(), list_unfinished(HERE)) == ([], [])
     assert found()[0] == ("step-000004.attempt-2", "complete")

@@ -16,7 +16,7 @@ from zrun.core.storage.local import LocalDisk, LocalFile
 from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.components.train_state import TrainState
-from zrun.state.disk import candidates, restore
+from zrun.state.disk import candidates, read_agreement
 from zrun.watch.errors.outages import find_outage_of
 
 
@@ -133,7 +133,7 @@ def test_a_transient_missing_file_is_retried(folder, fails, times):
 
 
 def test_a_listed_file_that_is_never_found_fails_the_attempt_and_keeps_the_checkpoint(folder, fails):
-    fails(errno.ENOENT, 1 + restore._MISSING_RETRIES)
+    fails(errno.ENOENT, 1 + read_agreement._MISSING_RETRIES)
     with pytest.raises(CheckpointError, match="could not be read"):
         folder.restore(Job())
     assert folder.restore(Job(), attempt=3).progress.step == 200

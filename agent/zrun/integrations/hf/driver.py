@@ -20,6 +20,7 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.integrations.hf import checkpoints, loop_state, parts
+from zrun.integrations.hf.attributes import TrainerAttributes
 from zrun.integrations.hf.deviations import DeviationCheck, describe_deviation
 from zrun.integrations.hf.loaders import evaluation_loaders
 from zrun.integrations.hf.plan import Plan
@@ -30,7 +31,6 @@ from zrun.integrations.hf.seeking import BatchSeek
 from zrun.integrations.hf.stub import StubCheckpoint
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import Saved
-from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
@@ -63,7 +63,12 @@ def _saves_shards(trainer: Any) -> bool:
 
 
 class ManagedLoop:
-    """Follows one call of `train`. train_call.py and hooks.py call its public methods as the loop proceeds.
+    """Follows one call of `train`. train_call.py and hooks.py call its methods around Trainer's own [work]:
+
+        at first     prepare_load, plan, wrap_reads, restore, [on_train_begin], training_began
+        each epoch   before_epoch, [on_epoch_begin], epoch_began
+        each step    before_read, [read], batches_read, [train], before_logging, [log, evaluate, save], logged
+        at last      finish, close
 
     `has_callback` means that the script uses ZrunCallback, which makes the extra saves itself.
     """
@@ -77,21 +82,20 @@ class ManagedLoop:
         self._read_patches = Patches(patches.feature, patches.module)
 
         # What is saved with the model
-        self._state = loop_state.LoopState(trainer)
-        self._attribute_state: AttributeState | None = None
-        """Saves the attributes of the trainer, its callbacks and its collator, such as a callback's counter."""
-        self._loaded_attributes = LoadedAttributes()
+        self._loop_state = loop_state.LoopState(trainer)
+        self._attributes = TrainerAttributes(trainer, managed)
+        """The attributes of the trainer, its callbacks and its collator, such as a callback's counter."""
         self.resize = TrainerResize(trainer, self._load_patches)
         """Converts a saved position if the global batch has changed."""
-        self._resizer = self.resize.resizer
         self.position = TrainerPosition(trainer, self.resize, EpochReader(managed.guard, loader=None))
         self._batches_before_step = 0
+        """How many batches of this epoch had been read before the current step."""
 
         # The resume
         self._saved: Saved | None = None
         """The step and the position of zrun's state, if this call resumes from that."""
         self._stub = StubCheckpoint(trainer, patches.module)
-        self._seek = BatchSeek(trainer, self.position, self._resizer, Patches(patches.feature, patches.module))
+        self._seek = BatchSeek(trainer, self.position, self.resize.resizer, Patches(patches.feature, patches.module))
         self._evaluates_first = False
         """The script has set `eval_on_start`, which is turned off while a resume begins."""
 
@@ -102,27 +106,19 @@ class ManagedLoop:
     def prepare_load(self, saved: Saved | None) -> str | None:
         """Return the stub's folder, for `resume_from_checkpoint`, if there is a `saved` state to resume from."""
         if saved is None:
+            # Trainer may load a checkpoint of its own instead. See which attributes that sets.
             for name in checkpoints.LOAD_METHODS:
-                self._load_patches.around(f"Trainer.{name}", self._load, on=self.trainer)
+                self._load_patches.around(f"Trainer.{name}", self._attributes.around_load, on=self.trainer)
             return None
 
         self._saved = saved
         self.position.earlier_s = saved.position.get("seconds", 0.0)
         with self.managed.restoring():
-            self._resizer.load(saved.position.get("samples"), saved.step)
+            self.resize.resizer.load(saved.position.get("samples"), saved.step)
             self._stub.create()
         self._stub.disable_loading(self._load_patches)
         self._seek.expect_state()
         return str(self._stub.folder)
-
-    def _load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Note which attributes are set while Trainer loads a part of its own checkpoint."""
-        arguments = [*args, *kwargs.values()]
-        lacks_checkpoint = bool(arguments) and arguments[0] is None  # transformers 4 also calls them without one
-        if not self.managed.active or lacks_checkpoint:
-            return original(*args, **kwargs)
-        with self._loaded_attributes.watching(partial(parts.find_attributes, self.trainer), self.managed.guard):
-            return original(*args, **kwargs)
 
     def plan(self, plan: Plan, loader: Any) -> bool:
         """Take Trainer's numbers of epochs and steps, and return whether the saved training is finished already."""
@@ -195,8 +191,8 @@ class ManagedLoop:
         return EpochReader(guard, loader, other_loaders, cursor)
 
     def _collect(self) -> TrainingParts:
-        training_parts = parts.collect(self.trainer, self._state, self.position.reader, self._loaded_attributes)
-        self._attribute_state = training_parts.attribute_state
+        training_parts = parts.collect(self.trainer, self._loop_state, self.position.reader, self._attributes.loaded)
+        self._attributes.state = training_parts.attribute_state
         return training_parts
 
     def _begin_without_state(self) -> None:
@@ -204,11 +200,11 @@ class ManagedLoop:
         self.resize.begin()
         step = self.trainer.state.global_step
         if self.managed.active and step:
-            kept_position = checkpoint_positions.load(self.managed, step, is_resized=self._resizer.is_resized)
+            kept_position = checkpoint_positions.load(self.managed, step, is_resized=self.resize.resizer.is_resized)
             self._seek.prepare_from_checkpoint(kept_position)
 
     def _begin_from_state(self, saved: Saved) -> None:
-        self._state.restore_loss()
+        self._loop_state.restore_loss()
         # Only rank 0 has saved the history.
         self.trainer.state.log_history = self.managed.from_rank_zero(self.trainer.state.log_history)
         self.resize.begin()
@@ -216,28 +212,16 @@ class ManagedLoop:
 
     def training_began(self) -> None:
         """Undo what the callbacks' `on_train_begin` have done to restored attributes."""
-        with self.managed.guard:
-            if self._attribute_state is not None:
-                self._attribute_state.training_began()
+        self._attributes.training_began()
         if self._saved is not None:
             # If batches remain to be skipped, the final restore follows that, in `before_read`.
-            self._restore_attributes(final=not self.position.batches_to_skip)
+            self._attributes.restore(final=not self.position.batches_to_skip)
             self.managed.verify()
             # The first attempt has already made the evaluation that precedes the training.
             self._evaluates_first = self.trainer.args.eval_on_start
             self.trainer.args.eval_on_start = False
 
-    def _restore_attributes(self, *, final: bool) -> None:
-        """Put the saved attributes back. This does nothing without a resume, or after the `final` call.
-
-        A resume runs `on_train_begin`, `on_epoch_begin` and the collator again, and each may change an attribute such
-        as a counter. So the attributes are restored after each of them.
-        """
-        if self._attribute_state is not None:
-            with self.managed.restoring():
-                self._attribute_state.apply(final=final)
-
-    def _restore_arguments(self) -> None:
+    def _restore_eval_on_start(self) -> None:
         if self._evaluates_first:
             self.trainer.args.eval_on_start = True
             self._evaluates_first = False
@@ -246,10 +230,10 @@ class ManagedLoop:
 
     def before_epoch(self) -> None:
         """End the previous epoch's last step. Call before the callbacks' `on_epoch_begin`."""
-        self._restore_arguments()
+        self._restore_eval_on_start()
         self.position.epoch += 1
         self.position.step_before_epoch = self.trainer.state.global_step
-        self._resizer.begin_epoch(self.position.epoch)
+        self.resize.resizer.begin_epoch(self.position.epoch)
         if self.position.has_entered_epoch:  # this is not the call's first epoch
             self.position.batches_to_skip = 0
             self.position.reader.end_epoch()
@@ -260,24 +244,26 @@ class ManagedLoop:
 
     def epoch_began(self) -> None:
         """Follow the epoch's reads. Call after the callbacks' `on_epoch_begin`."""
-        with self.managed.guard:
-            if self._attribute_state is not None:
-                self._attribute_state.epoch_began()
-        self._restore_attributes(final=False)
+        self._attributes.epoch_began()
+        self._attributes.restore(final=False)
         self.position.reader.begin_epoch(self.position.batches_to_skip)
         self._batches_before_step = self.position.reader.batches
 
     def before_read(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """End the previous step, and return the iterator from which Trainer reads the next one's batches."""
         if self._seek.target is not None:  # this is the first read after a resume
-            self._seek.return_to_batch(iterator)
-            self._batches_before_step = self.position.reader.batches
-            if self._saved is not None:
-                self._restore_attributes(final=True)
-                self.managed.restore_generators()
+            self._return_to_saved_batch(iterator)
         self._safe_point()
         # Each `next` of this iterator calls `reader.read(iterator.__next__)`, which counts the batch.
         return map(self.position.reader.read, repeat(iterator.__next__)) if self.managed.active else iterator
+
+    def _return_to_saved_batch(self, iterator: Iterator[Any]) -> None:
+        """Skip the batches that were trained on, and undo what reading them has done to attributes and generators."""
+        self._seek.return_to_batch(iterator)
+        self._batches_before_step = self.position.reader.batches
+        if self._saved is not None:
+            self._attributes.restore(final=True)
+            self.managed.restore_generators()
 
     def batches_read(self) -> None:
         """Check that the step's batches came through `before_read`, and none of a later step."""
@@ -294,9 +280,9 @@ class ManagedLoop:
     def before_logging(self, *args: Any, **kwargs: Any) -> None:
         """Follow the running loss. The arguments are those of `_maybe_log_save_evaluate`."""
         with self.managed.guard:
-            self._state.follow_loss(args[0] if args else kwargs["tr_loss"])
-            if self._attribute_state is not None and self.managed.active:
-                self._attribute_state.step_ended()
+            self._loop_state.follow_loss(args[0] if args else kwargs["tr_loss"])
+            if self._attributes.state is not None and self.managed.active:
+                self._attributes.state.step_ended()
 
     def framework_saves(self) -> None:
         """Keep the position for the checkpoint that Trainer is about to write, unless its step number tells all."""
@@ -309,7 +295,7 @@ class ManagedLoop:
 
     def logged(self) -> None:
         """Note that Trainer has logged, evaluated and saved, as far as that was due."""
-        self._state.step_logged()
+        self._loop_state.step_logged()
 
     def _safe_point(self) -> None:
         self.managed.safe_point(self.trainer.state.global_step, self.position.locate)
@@ -331,7 +317,7 @@ class ManagedLoop:
         self._seek.patches.remove()
         self._read_patches.remove()
         self.position.reader.cursor.end_pass()
-        self._resizer.close()
-        self._restore_arguments()
+        self.resize.resizer.close()
+        self._restore_eval_on_start()
         self._deviations.close()
         self.managed.close()

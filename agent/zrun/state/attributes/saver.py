@@ -73,20 +73,26 @@ class AttributeSaver:
             if self._baseline.get(path) == fingerprint:
                 continue
             self._baseline[path] = fingerprint
-
-            # Some values are saved even if they never change, because a restart might give them another value.
-            is_selected = save_rule(path, self._own_tensors(entry.value))
-            is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
-            if saves_state_dict(survey, entry) or is_generator(entry.value):
+            if self._saves_unchanged(survey, entry, fingerprint, save_rule, by_hook=by_hook):
                 self.paths_to_save.add(path)
-            elif is_wanted:
-                if self._check_savable(survey, entry, by_hook=by_hook):
-                    self.paths_to_save.add(path)
-            elif by_hook or entry.key in self._finder.load_hook_names:
-                # This value is not saved until it changes. But a start hook has made it, or a *load hook* such as
-                # on_load_checkpoint mentions it. A resume may miss such a value if it cannot be saved, so check now.
-                self._check_savable(survey, entry, by_hook=by_hook)
         return survey
+
+    def _saves_unchanged(
+        self, survey: AttributeSurvey, entry: Found, fingerprint: Any, save_rule: SaveRule, *, by_hook: bool
+    ) -> bool:
+        """Whether to save an attribute even if it never changes, because a restart might give it another value."""
+        is_selected = save_rule(entry.path, self._own_tensors(entry.value))
+        is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
+        if saves_state_dict(survey, entry) or is_generator(entry.value):
+            return True
+        if is_wanted:
+            return self._check_savable(survey, entry, by_hook=by_hook)
+
+        # Any other value is not saved until it changes. But if a start hook has made it, or a *load hook* such as
+        # on_load_checkpoint mentions it, a resume may miss it. So find out now if it cannot be saved.
+        if by_hook or entry.key in self._finder.load_hook_names:
+            self._check_savable(survey, entry, by_hook=by_hook)
+        return False
 
     def _own_tensors(self, value: Any) -> list[torch.Tensor]:
         """Return the tensors in a value, without those that another part of zrun saves, such as the weights."""
@@ -129,12 +135,7 @@ class AttributeSaver:
         return is_mentioned and not callable(entry.value) and not self._finder.is_owner(entry.value)
 
     def make_records(self, outlines: dict[str, Any]) -> dict[str, Any]:
-        """Return what to store, by path. records.py lists all forms of a record.
-
-            a counter that has changed       {"tensors": 70, "outline": ...}
-            changed, but cannot be saved     {"omitted": "the reason", "set_up": False}
-            unchanged, in `left_to_hooks`    {"omitted": ""}, so that a resume checks that the hook creates it again
-            a vocabulary that is unchanged   no record
+        """Return a record of each attribute to save, by path. records.py lists the forms of a record.
 
         `outlines` describes the values that the set-up has made. A resume compares them to notice an edited script.
         """
@@ -143,9 +144,10 @@ class AttributeSaver:
         survey = AttributeSurvey(self._finder, self.is_late)
 
         for path, entry in survey.attributes.items():
-            if path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry):
+            is_unchanged = path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry)
+            if is_unchanged:
                 if path in self.left_to_hooks:
-                    records[path] = {"omitted": ""}
+                    records[path] = {"omitted": ""}  # a resume checks that the hook creates it again
                 continue
 
             self.paths_to_save.add(path)  # even if it returns to its first value
@@ -153,9 +155,7 @@ class AttributeSaver:
             try:
                 record, tensors = self._serializer.serialize(survey, entry, is_late=is_late)
             except CheckpointError as error:
-                # "set_up" tells the restore that a restarted script has this object too, though without its changes.
-                is_set_up = not is_late and not isinstance(entry.value, (str, *CONTAINERS))
-                records[path] = {"omitted": str(error), "set_up": is_set_up}
+                records[path] = _omitted_record(entry.value, str(error), is_late=is_late)
                 self._unsavable.report(entry, str(error))
                 continue
 
@@ -173,3 +173,10 @@ class AttributeSaver:
 
         self._unsavable.report_unreachable(survey, records, self.is_late)
         return records
+
+
+def _omitted_record(value: Any, reason: str, *, is_late: bool) -> dict[str, Any]:
+    """Return the record of a value that should be saved, but cannot be serialized."""
+    # "set_up" tells the restore that a restarted script has this object too, though without its changes.
+    is_set_up = not is_late and not isinstance(value, (str, *CONTAINERS))
+    return {"omitted": reason, "set_up": is_set_up}

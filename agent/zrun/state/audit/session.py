@@ -1,43 +1,29 @@
 """Schedules the audit's checks within a Session's loop and reports their risks.
 
-The audit warns early that a resume would not be exact. It looks for state that changes but is not saved, for optimizers
-that the Session does not know, and for ranks that disagree about the data. It also measures some steps, so that an
-attempt that repeats them after a resume can compare.
+The audit warns early that a resume would not be exact. It looks for:
 
-A *capture* is the listing of the state for a snapshot or checkpoint, and a *scan* is one look at all attributes.
-
-    check                                     when
-    scan for unsaved changes                  at each capture, and otherwise the more rarely the more it costs
-    trial capture, to see that saves work     after 1, 8 and 64 steps of this attempt
-    unregistered optimizers                   after every step
-    record batch, input, loss and rates       in the first 32 steps, just after a scan, and once a second
-    compare the ranks' data                   after 1, 2, 4, ... steps, and every 256
+- state that changes but is not saved, by a *scan* of the script's attributes;
+- state that cannot be saved, by a trial *capture*, which lists the state as a snapshot or checkpoint would;
+- optimizers that the Session does not know;
+- ranks that disagree about the data;
+- steps that differ when they are repeated after a resume (measurements.py).
 
 For each step, the loop calls `step_begun`, `reported` if the script reports metrics, and `step_done`.
 """
 
-import time
-from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
-from zrun.core.host.storage_thread import StorageThread
-from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.models.byte_view import dense, dtype_name
-from zrun.restart.verify.loop_measures import measure_grad_scaler
 from zrun.restart.verify.results import FoundRisk, Risk
-from zrun.restart.verify.step_recorder import StepRecorder
-from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
-from zrun.state.audit.inputs import Inputs
-from zrun.state.audit.session_steps import SessionSteps
+from zrun.state.audit.measurements import StepMeasurements
 from zrun.state.audit.unregistered import Unregistered
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.loader import Loader
 from zrun.state.tensors.values import encode
 from zrun.watch.guard import Guard
-from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 
@@ -46,12 +32,9 @@ _SCAN_COST_PER_STEP: Final = 1
 
 The cost is a weighted count of what a scan visits. Unlike a time, that makes all ranks pause in the same step.
 """
-_FIRST_STEPS: Final = 32
-_STEPS_AFTER_CAPTURE: Final = 2
-_MEASURE_EVERY_S: Final = 1.0
 _COMPARE_RANKS_EVERY: Final = 256
 _TRIAL_CAPTURES: Final = (1, 8, 64)
-"""With gradient accumulation, optimizers create their state only after several steps."""
+"""The steps of an attempt with a trial capture. With gradient accumulation, optimizers create their state late."""
 
 
 class Audit:
@@ -72,89 +55,35 @@ class Audit:
         self._repeat_guard = Guard("the audit of repeated steps", context.warn)
 
         self._steps_since_scan = 0
-        self._measured_steps: deque[int] = deque([step], maxlen=_FIRST_STEPS)
-        """The latest steps that were chosen for measuring."""
-        self._measured_at = 0.0
-        self._on_device = any(not parameter.is_cpu for parameter in train_state.parameters().values())
         # A wrapped call returns None if it fails, so either of these checks may be missing.
         self._changes = self._state_guard.wrap(Changes)(train_state)
         self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
 
-        # The recorder stores each measurement for the next attempt. It also passes it to `_compare`, where `_repeats`
-        # checks it against the previous attempt's.
-        self._recorder = StepRecorder(context, StorageThread())
-        self._recorder.listener = self._compare
-        self._repeats = SessionSteps(
-            context, step, self._earlier_records(), train_state.loader, on_device=self._on_device
-        )
-        self._reported_step = step
-        """The latest step whose loss was recorded."""
-
-        # `Inputs` samples the arguments of a step's first forward pass. Modules that are only extra state are left out.
-        models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
-        self._inputs = Inputs(models, self._record_input, self._repeat_guard)
+        self._measurements = StepMeasurements(context, train_state, step, self._repeat_guard, self._risks.append)
+        self.reported = self._measurements.reported
+        """Takes a step and its metrics. A forwarding method would cost one more call in every step."""
 
         # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
         self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
-        train_state.on_capture = self._state_guard.wrap(self._scan)
 
-    def _earlier_records(self) -> dict[int, StepRecord]:
-        """Return what the previous attempt has measured in the steps that this one repeats."""
-        records = self._repeat_guard.wrap(self._recorder.read)(self._context.attempt - 1, self._resumed_step) or {}
-        if verifier_of(self._context).has_other_steps:
-            return {}  # the global batch has changed
-        for record in records.values():
-            # Compare the loss scaler in the first step only. Later, mere rounding may have caused an overflow.
-            if record.step > self._resumed_step + 1:
-                record.parts.pop(Part.SCALER, None)
-        return records
+        # Each snapshot and checkpoint causes a scan.
+        train_state.on_capture = self._state_guard.wrap(self._scan)
 
     def step_begun(self, step: int, batch: Any) -> None:
         """Measure the `batch` that the script is about to receive, and report pending risks."""
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
-                self._measure_batch(step, batch)
-        self._report()
-
-    def _measure_batch(self, step: int, batch: Any) -> None:
-        """Measure the batch. If steps are fast, measure only those that a resume is likely to repeat first."""
-        now = time.monotonic()
-        # A resume continues from a save: the one that this attempt began with, or a later one, which causes a scan.
-        is_likely_repeated = step - self._resumed_step <= _FIRST_STEPS or self._steps_since_scan < _STEPS_AFTER_CAPTURE
-        if is_likely_repeated or now - self._measured_at >= _MEASURE_EVERY_S:
-            self._measured_steps.append(step)
-            self._measured_at = now
-            if self._train_state.loader is not None:
-                self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
-            self._inputs.step_begun(step)
-        elif self._train_state.loader is None and not self._on_device:
-            # Only the model's input is measured here.
-            # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
-            self._inputs.step_begun(step)
-
-    def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Record the loss that the script has reported for `step`, which may be an earlier one."""
-        if step <= self._reported_step or step not in self._measured_steps:
-            return
-        if isinstance(loss := metrics.get("loss"), float):
-            self._reported_step = step  # only the first of a step's reports is recorded
-            with self._repeat_guard:
-                self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
+                self._measurements.step_begun(step, batch, self._steps_since_scan)
+        if self._risks:
+            self._report()
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Run the checks that are due. Call it before the step is saved."""
         steps_done = step - self._resumed_step
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
-                self._inputs.step_done()
-                self._recorder.flush(wait=False)
-                if step == self._measured_steps[-1]:
-                    groups = self._train_state.param_groups()
-                    rates = [group["lr"] for group in groups if isinstance(group.get("lr"), float)]
-                    self._recorder.add(step, {Part.RATES: {"rates": sum(rates, 0.0)}})
-                    if scaler := measure_grad_scaler():
-                        self._recorder.add(step, {Part.SCALER: scaler})
+                self._measurements.step_done(step)
 
         if self._unregistered is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
@@ -175,27 +104,15 @@ class Audit:
     def close(self, *, failed: bool) -> None:
         """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
         self._train_state.on_capture = None
-        self._inputs.detach()
-        for check in (self._unregistered, self._recorder):
-            if check is not None:
-                check.close()
+        if self._unregistered is not None:
+            self._unregistered.close()
+        self._measurements.close()
         if not (failed and self._context.settings.strict):
             self._report()
 
     def _report(self) -> None:
         while self._risks:
             self._risks.pop(0).report(self._context)
-
-    def _record_input(self, step: int, value: object) -> None:
-        self._recorder.add(step, {Part.SAMPLES: {"input": value}})
-
-    def _compare(self, measured: StepRecord) -> None:
-        """Compare a measurement with the previous attempt's. A risk is queued, and an agreement is reported at once."""
-        for finding in self._repeats.compare_values(measured):
-            if isinstance(finding, FoundRisk):
-                self._risks.append(finding)
-            else:
-                finding.report(self._context)
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         """Scan for unsaved changes.

@@ -16,15 +16,9 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from zrun.state.components.engine_state import fill_converted
-from zrun.state.components.optimizer import (
-    PARTITION_BOUND,
-    Groups,
-    Loading,
-    OptimizerState,
-    StateAllocator,
-    require_portable,
-)
+from zrun.state.components.optimizer import PARTITION_BOUND, Groups, OptimizerState, require_portable
 from zrun.state.tensors import placement
+from zrun.state.tensors.optimizer_entries import Loading, StateAllocator
 from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.engines.adapter import Partition, Segment
 from zrun.watch.objects.engines.segments import shards_of
@@ -157,7 +151,7 @@ class PartitionedOptimizerState(OptimizerState):
         key = self._unsplit_state_key(partition)
         # State that was saved whole can be read back if the partition is laid out as before.
         if source.values.get(f"layout/{key}") == self._layout(partition):
-            return self._read(loading, key, previous, allocator)
+            return loading.read_entry(key, previous, allocator, self.tensors)
 
         # Otherwise the state must have been split by parameter. This raises if it was not.
         for segment in segments:

@@ -21,6 +21,7 @@ from zrun.core.storage import moves, reads
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_prefix, scan
+from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 from zrun.formats.checkpoint.pruning import set_aside
 from zrun.formats.checkpoint.retention import RetentionPolicy
@@ -146,7 +147,7 @@ def recover_replaced(directory: StoragePath) -> None:
 def sweep(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
     """Delete the trash and the unfinished saves of earlier attempts. Return their names. Raises OSError."""
     swept: list[str] = []
-    for entry, _, writer_attempt in pruning.unfinished(directory):
+    for entry, _, writer_attempt in list_unfinished(directory):
         if writer_attempt < attempt and discard(directory, entry, warn):
             swept.append(entry.name)
     pruning.empty_trash(directory)

@@ -1,41 +1,32 @@
 """A torchrun-style command on any node but the first: joins its coordinator, and exits with the job's code.
 
-The agent reads the coordinator's address and token from a private folder for each connection. If the first node comes
-back at another address, rewriting them keeps the agent alive, and with it the snapshots in this node's memory.
-
 `join` waits until the first node has a live job. `_serve` then starts this node's agent, and `_follow` shows the ranks'
 output, passes on signals and checks on the first node until that agent exits.
 
-With `spec.joins_tasks`, the nodes are the tasks of one srun. They print to one log, so only the first node announces
-the job.
+The agent is a child process, and shares a private folder with this one. There it finds its settings and the address of
+the coordinator, and leaves the job's exit code.
 """
 
-import ipaddress
-import math
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
-from urllib.parse import urlsplit
-
-from ruamel.yaml import YAML
 
 from zrun.agent.node_command import NodeCommand
+from zrun.cli.launcher.first_node import FirstNodeJob, find_job, is_shared, wait_for_job
 from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import read_token, token_from_env
-from zrun.client.stored import read_state
 from zrun.core import env
-from zrun.core.errors import Exit, NotAllowedError, UnreachableError, UsageError, ZrunError
+from zrun.core.errors import Exit, UnreachableError, ZrunError
 from zrun.core.host import atomic_files, private_files
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.run_dir import RunFolder
@@ -43,9 +34,9 @@ from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.decisions.job.membership.placement import NPROC
 from zrun.decisions.views.decoding import decode_status
 from zrun.formats.logs.process_log import format_for_display
-from zrun.launch import node_access, runs, stop_requests
+from zrun.launch import stop_requests
 from zrun.launch.observer import RunObserver
-from zrun.launch.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve
+from zrun.launch.rendezvous import Rendezvous
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import backend, slurm_job
@@ -53,58 +44,15 @@ from zrun.launch.supervisor.main import zrun
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
 from zrun.launch.supervisor.start import last_lines
 from zrun.launch.task_signals import TaskSignals
-from zrun.spec.field_types import units
 from zrun.spec.job import JobSpec
 
-_RETRY_S: Final = 0.5
-_EXPLAIN_S: Final = 30.0
-"""A node that has waited this long for the first node says what it has tried."""
 _HEALTH_S: Final = 6.0
 """The interval between checks on the first node.
 
 Each check may send the agent a SIGINT. The interval is long enough for it to take the second as the order to kill.
 """
-_LONGEST_ANSWER: Final = 600
-"""How many characters of the failed connections' errors a message quotes."""
 _TASK_PATIENCE_S: Final = 45.0
 """Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
-
-
-class _LockedOutError(NotAllowedError):
-    """The first node answers, but accepts none of the tokens that this node can find."""
-
-    def __init__(self, address: str, runs_dir: Path) -> None:
-        super().__init__(f"no token for the job at {address} in {runs_dir} or the environment", node_access.HINT)
-        self.address = address
-
-
-def _is_shared(folder: RunFolder) -> bool:
-    """Whether this is the first node's own run directory, on shared storage. Only that node writes spec.json."""
-    return folder.spec_json.exists()
-
-
-@dataclass(frozen=True, slots=True)
-class _Job:
-    """The first node's job, and how to reach its coordinator."""
-
-    id: str
-    address: str
-    token: str
-    run_dir: Path
-    submitted: str | None
-    """The time of submission. It changes if the first node loses its run directory, and so begins a new journal."""
-
-    def publish(self, *folders: RunFolder) -> None:
-        """Say where the coordinator is, except in the first node's own run directory."""
-        for folder in folders:
-            if not _is_shared(folder):
-                atomic_files.write_bytes(folder.token, self.token.encode())
-                atomic_files.write_json(folder.coordinator, {"address": self.address})
-
-    def is_live(self) -> bool:
-        with suppress(ZrunError), Client(self.address, self.token) as client:
-            return any(job["job"] == self.id and job["state"] not in FINAL for job in client.jobs())
-        return False
 
 
 def join(
@@ -122,9 +70,9 @@ def join(
 
     Raises ZrunError if this node cannot join or loses the first node.
     """
-    if not spec.joins_tasks:  # all tasks print to one log, in which the first speaks for them
+    if not spec.joins_tasks:  # the tasks of one srun print to one log, in which the first speaks for all
         console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
-    job = _wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
+    job = wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
     if job is None:
         return Exit.DONE
 
@@ -140,7 +88,7 @@ def join(
         job = outcome
 
 
-def _is_name_in_use(job: _Job, node: str) -> bool:
+def _is_name_in_use(job: FirstNodeJob, node: str) -> bool:
     """Whether another machine has this host name. Cloned machines all have that of the first."""
     with suppress(ZrunError), Client(job.address, job.token) as client:
         known = client.call("GET", "/api/nodes")["nodes"]
@@ -150,26 +98,16 @@ def _is_name_in_use(job: _Job, node: str) -> bool:
 
 
 def _serve(
-    job: _Job, spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None
-) -> int | _Job:
-    """Run this node's agent. Return the exit code, or the job that has taken this one's place.
+    job: FirstNodeJob, spec: JobSpec, rendezvous: Rendezvous, ranks: LocalRanks, runs_dir: Path, layout: Layout | None
+) -> int | FirstNodeJob:
+    """Run this node's agent until it exits. Return the exit code, or the job that has taken this one's place."""
 
-    This process and the agent talk through a private folder. A NodeCommand writes this node's settings there, and the
-    agent leaves the job's exit code there, if it learns it. Once the agent has exited, the first case applies:
-
-        Ctrl-C came, and the job has not succeeded   INTERRUPTED
-        the agent has left the job's exit code       that code, but OWN_FAILURE for a success with lost output
-        SIGTERM came                                 PREEMPTED
-        the agent gave up, and a job is live again   that job, which the caller joins
-        otherwise                                    raises UnreachableError
-    """
-
-    def find_live_job() -> _Job | None:
+    def find_live_job() -> FirstNodeJob | None:
         with suppress(ZrunError):
-            return _find_job(spec, rendezvous, runs_dir)
+            return find_job(spec, rendezvous, runs_dir)
         return None
 
-    folder = RunFolder(job.run_dir if _is_shared(RunFolder(job.run_dir)) else runs_dir / job.id)
+    folder = RunFolder(job.run_dir if is_shared(RunFolder(job.run_dir)) else runs_dir / job.id)
     private_files.make_unversioned_folder(folder.root)
     private_files.make_folder(node_dir := folder.node(ranks.node))
     lines = RankLines(folder, ranks=ranks)
@@ -183,8 +121,8 @@ def _serve(
         SignalQueue({signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, *stop_signals}) as signals,
         open_log(node_dir / "agent.log") as log,
     ):
+        # Tell the agent about the job, and also commands on this node such as `zrun status`.
         command = NodeCommand(Path(private_folder))
-        # The coordinator's address is published twice: for the agent, and for commands such as `zrun status`.
         folders = (RunFolder(Path(private_folder)), folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
         command.write(spec, folder.root, patience_s)
@@ -193,10 +131,7 @@ def _serve(
         if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
             registry.register(job.id, spec.name, folder.root)
 
-        variables = {env.NODE_COMMAND: private_folder}
-        if not _is_shared(folder):
-            console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
-            variables[env.UNSHARED_RUN_DIR] = str(folder.root)
+        variables = _agent_variables(private_folder, folder)
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.streams is not None:
@@ -205,33 +140,47 @@ def _serve(
 
         task = TaskSignals(ranks.node) if spec.is_task else None
         received_signals = _follow(agent, command, job, folders, display, signals, stop_signals, find_live_job, task)
-        job_code = command.read_exit_code()
-        lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
 
+        job_code = command.read_exit_code()  # None if the agent has not seen the job end
+        lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
         node_code = Exit.PREEMPTED if job_code is None and signal.SIGTERM in received_signals else job_code
         signals.protect_exit_code(node_code)  # from srun's SIGTERM, which may follow another task's exit
 
     if node_code is not None:
-        state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
-        _note_state(folder, spec.name, state, f"node {ranks.node} left with exit code {int(node_code)}")
+        _note_exit(folder, spec.name, ranks.node, node_code)
     if signal.SIGINT in received_signals and job_code != Exit.DONE:
         return Exit.INTERRUPTED
     if job_code is not None:
-        if not spec.joins_tasks:
-            console.say(f"zrun: {job.id} ended with exit code {job_code}; the first node has the details")
-        if job_code != Exit.DONE:
-            return job_code
-        return Exit.OWN_FAILURE if lost_output else Exit.DONE
+        return _report_end(job, spec, job_code, lost_output=lost_output)
 
-    # A task of srun cannot be started again by itself.
+    # The agent has left before the job's end. A task of srun cannot be started again by itself.
     hint = "the first node has the details" if slurm_job.step() else "run the command again to rejoin"
     if signal.SIGTERM in received_signals:
         console.say(f"zrun: SIGTERM: this node has left {job.id}; {hint}")
         return Exit.PREEMPTED
+    # If the agent has given up on the first node, rather than crashed, join any job that is live by now.
     if agent.returncode in (Exit.DONE, Exit.UNREACHABLE) and (successor := find_live_job()):
         return successor
     tail = "".join(f"\n    {format_for_display(line)}" for line in last_lines(node_dir / "agent.log", 4))
     raise UnreachableError(f"this node left {job.id} before it ended:{tail}", hint)
+
+
+def _report_end(job: FirstNodeJob, spec: JobSpec, job_code: int, *, lost_output: bool) -> int:
+    """Announce the job's end, and return its exit code. A success becomes a failure if this node has lost output."""
+    if not spec.joins_tasks:
+        console.say(f"zrun: {job.id} ended with exit code {job_code}; the first node has the details")
+    if job_code != Exit.DONE:
+        return job_code
+    return Exit.OWN_FAILURE if lost_output else Exit.DONE
+
+
+def _agent_variables(private_folder: str, folder: RunFolder) -> dict[str, str]:
+    """Return the variables that name the agent's folders. Tell the user if this node keeps its logs to itself."""
+    variables = {env.NODE_COMMAND: private_folder}
+    if not is_shared(folder):
+        console.say(f"zrun: the run directory is not shared, so this node's logs stay in {folder.root}")
+        variables[env.UNSHARED_RUN_DIR] = str(folder.root)
+    return variables
 
 
 def _start_agent(
@@ -251,23 +200,29 @@ def _start_agent(
     )
 
 
+def _note_exit(folder: RunFolder, name: str, node: str, node_code: int) -> None:
+    """Note the final state that corresponds to this node's exit code."""
+    state = next((final_state for final_state in FINAL if exit_code_of(final_state) == node_code), JobState.STOPPED)
+    _note_state(folder, name, state, f"node {node} left with exit code {int(node_code)}")
+
+
 def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> None:
     """Leave an unshared run directory the status that commands show while no coordinator answers."""
     status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
     with suppress(OSError):
-        if not _is_shared(folder):
+        if not is_shared(folder):
             atomic_files.write_json(folder.verdict, status)
 
 
 def _follow(
     agent: "subprocess.Popen[bytes]",
     command: NodeCommand,
-    job: _Job,
+    job: FirstNodeJob,
     folders: tuple[RunFolder, ...],
     display: Display,
     signals: SignalQueue,
     stop_signals: frozenset[int],
-    find_live_job: Callable[[], _Job | None],
+    find_live_job: Callable[[], FirstNodeJob | None],
     task: TaskSignals | None = None,
 ) -> set[int]:
     """Show the ranks' output until the agent exits. Return the signals that arrived.
@@ -291,6 +246,7 @@ def _follow(
             received.add(number)
         display.show_new_lines()
 
+        # After two failed checks in a row, see whether the first node is back at another address or with a new job.
         if time.monotonic() - checked_at >= _HEALTH_S:
             missed_checks = 0 if job.is_live() else missed_checks + 1
             if missed_checks > 1 and (live_job := find_live_job()) and live_job != job:
@@ -302,10 +258,15 @@ def _follow(
 
 
 def _handle_new_first_node(
-    job: _Job, live_job: _Job, agent: "subprocess.Popen[bytes]", command: NodeCommand, folders: tuple[RunFolder, ...]
-) -> _Job:
+    job: FirstNodeJob,
+    live_job: FirstNodeJob,
+    agent: "subprocess.Popen[bytes]",
+    command: NodeCommand,
+    folders: tuple[RunFolder, ...],
+) -> FirstNodeJob:
     """React to a first node that answers with `live_job` instead of `job`. Return the one that the agent now serves."""
-    # If only the address or the token has changed, the agent can reconnect.
+    # If only the address or the token has changed, rewrite them. The agent reads them for each connection, so it stays
+    # alive, and with it the snapshots in this node's memory.
     if (live_job.id, live_job.submitted) == (job.id, job.submitted):
         with suppress(OSError):  # the script may have deleted the folders
             live_job.publish(*folders)
@@ -321,7 +282,7 @@ def _handle_new_first_node(
     return job
 
 
-def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:
+def _pass_on_warning(job: FirstNodeJob, task: TaskSignals, number: int) -> None:
     """Pass Slurm's warning of the time limit to the script. If it has no handler for the signal, preempt the job."""
     with suppress(ZrunError), Client(job.address, job.token) as client:  # Slurm warns the first task too
         task.update(decode_status(client.status(job.id)))
@@ -329,7 +290,7 @@ def _pass_on_warning(job: _Job, task: TaskSignals, number: int) -> None:
         client.send_command(job.id, *request, by=signal.Signals(number).name)
 
 
-def _request_stop(job: _Job, number: int, *, again: bool) -> bool:
+def _request_stop(job: FirstNodeJob, number: int, *, again: bool) -> bool:
     """Ask the coordinator to end the job, and return whether that worked. `again` means a repeated signal."""
     interrupt = number == signal.SIGINT
     request = ("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number)
@@ -341,106 +302,3 @@ def _request_stop(job: _Job, number: int, *, again: bool) -> bool:
     hint = "; press Ctrl-C again to stop immediately" if interrupt and not again else ""
     console.say(f"zrun: stopping the job on all nodes{hint}")
     return True
-
-
-def _wait_for_job(
-    spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, node: str, observer: RunObserver
-) -> _Job | None:
-    """Return the first node's job once it is live, or None if the first node has passed this launch over."""
-    deadline = time.monotonic() + rendezvous.timeout_s
-    locked_out_at = None
-    explain_at = time.monotonic() + _EXPLAIN_S
-    while not observer.is_passed_over():
-        answers: list[str] = []
-        try:
-            if job := _find_job(spec, rendezvous, runs_dir, answers.append):
-                return None if observer.is_passed_over() else job  # it may be the job of the next launch
-            locked_out_at = None
-        except _LockedOutError as error:
-            answers.append(str(error))
-            # The token may not be visible on shared storage yet, so keep trying for a while.
-            locked_out_at = locked_out_at or time.monotonic()
-            if time.monotonic() >= min(deadline, locked_out_at + node_access.token_wait_s(runs_dir)):
-                with Client(error.address, "") as client:
-                    node_access.report_locked_out(client, spec.name, node)
-                raise
-
-        if locked_out_at is None and time.monotonic() >= deadline:
-            raise UnreachableError(
-                f"no job started at {rendezvous.host}:{rendezvous.port} within {rendezvous.timeout_s} s: "
-                + console.one_line("; ".join(answers), _LONGEST_ANSWER),
-                "run the same command on that node, and check that the port is open",
-            )
-        if time.monotonic() >= explain_at:
-            explain_at = math.inf
-            tried = console.one_line("; ".join(answers), _LONGEST_ANSWER)
-            console.say(f"zrun: still waiting for the first node after {_EXPLAIN_S:g} s: {tried}")
-        time.sleep(_RETRY_S)
-    return None
-
-
-def _find_job(
-    spec: JobSpec, rendezvous: Rendezvous, runs_dir: Path, tell: Callable[[str], None] = lambda _: None
-) -> _Job | None:
-    """Return the live job at the endpoint, or else `tell` what each of its addresses has answered.
-
-    Raises NotAllowedError without the job's token, or UsageError.
-    """
-    hosts = resolve(rendezvous.host)
-    if not hosts:
-        tell(f"the name {rendezvous.host} does not resolve")
-
-    for host in hosts:
-        address = f"http://{f'[{host}]' if ':' in host else host}:{rendezvous.port}"
-        with Client(address, "") as client:
-            try:
-                client.call("GET", "/healthz")
-            except ZrunError as error:
-                place = ", which is this machine itself" if ipaddress.ip_address(host).is_loopback else ""
-                tell(f"tried {urlsplit(address).netloc}{place}: {error.__cause__ or error}")
-                continue
-            address = client.address  # if torch's store needs this port, we were referred to another
-
-        url = urlsplit(address)
-        for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):
-            try:
-                with suppress(NotAllowedError), Client(address, token) as client:
-                    # A finished job is that of the previous command, whose coordinator is about to exit.
-                    if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:
-                        tell(f"the coordinator at {url.netloc} has no live job")
-                        return None
-                    _check_same_job(spec, client.read(live["job"], "settings")["job_file"])
-                    return _Job(live["job"], address, token, Path(live["run_dir"]), live["submitted"])
-            except UnreachableError as error:
-                tell(str(error))
-                return None
-        raise _LockedOutError(address, runs_dir)
-    return None
-
-
-def _candidate_tokens(name: str, host: str, port: int, runs_dir: Path) -> Iterator[str]:
-    """Yield the environment's token, and those of this endpoint's newest run and unfinished runs."""
-    if token := token_from_env():
-        yield token
-    backends = ((folder, backend.read(folder)) for folder in runs.find_runs(runs_dir, name))
-    at_endpoint = (
-        folder
-        for folder, run_backend in backends
-        if run_backend.port == port and run_backend.host in (host, *ANY_ADDRESS)
-    )
-    for index, folder in enumerate(at_endpoint):
-        if index == 0 or read_state(folder) not in FINAL:
-            yield read_token(folder)
-
-
-def _check_same_job(spec: JobSpec, job_file: str) -> None:
-    """Raise UsageError unless this node's `spec` fits `job_file`, which is the first node's job as YAML."""
-    first_node_job = YAML(typ="base", pure=True).load(job_file)
-    for setting, own_value, first_value in (
-        ("the job's name", spec.name, first_node_job["name"]),
-        ("--rdzv-id", spec.labels.get(ID_LABEL), first_node_job["labels"].get(ID_LABEL)),
-        ("--nnodes", units.show_nodes((spec.nodes_min, spec.nodes_max)), first_node_job["nodes"]),
-    ):
-        if str(own_value) != str(first_value):
-            hint = "it must be the same on all nodes; separate jobs need separate ports"
-            raise UsageError(f"{setting} is {own_value} on this node, but {first_value} on the first", hint)

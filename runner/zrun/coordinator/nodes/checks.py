@@ -27,7 +27,8 @@ from zrun.decisions.job.membership.node_faults import (
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.state import Member
 from zrun.decisions.policy import Policy
-from zrun.decisions.scheduling.node_check import Check, CheckVerdict, PairTest
+from zrun.decisions.scheduling.node_check import CheckVerdict
+from zrun.decisions.scheduling.running_check import Check, PairTest
 from zrun.spec.job import NODE_CHECK_S
 from zrun.wire.node_check import CheckOutcome, PairCheck
 from zrun.wire.order import Examine

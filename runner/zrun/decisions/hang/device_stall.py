@@ -46,21 +46,24 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
             )
 
     for rank in stalled & reliable.keys():
-        ahead = [
-            position
-            for position in reliable[rank]
-            if position.on_device and position.sequence > reached_by_all[position.group]
-        ]
-        # The device waits in none of its other groups, whatever its host has entered there.
-        others = [
-            replace(position, inside=False, blocking=False, oldest=None)
-            for position in reliable[rank]
-            if position not in ahead
-        ]
-        # A rank's last position counts as its newest. So the order is: the host's, the device's, and then its waits.
-        others.sort(key=lambda position: position.on_device)
-        reliable[rank] = others + [_inside_oldest(position, reached_by_all[position.group] + 1) for position in ahead]
+        reliable[rank] = _mark_waits(reliable[rank], reached_by_all)
     return reliable
+
+
+def _mark_waits(positions: list[GroupPosition], reached_by_all: Mapping[int, int]) -> list[GroupPosition]:
+    """Return a stalled device's positions, marked as waiting in just those groups where it is ahead of a member."""
+    ahead = [
+        position for position in positions if position.on_device and position.sequence > reached_by_all[position.group]
+    ]
+    waits = [_inside_oldest(position, reached_by_all[position.group] + 1) for position in ahead]
+
+    # The device waits in none of its other groups, whatever its host has entered there.
+    others = [
+        replace(position, inside=False, blocking=False, oldest=None) for position in positions if position not in ahead
+    ]
+    # A rank's last position counts as its newest. So the order is: the host's, the device's, and then its waits.
+    others.sort(key=lambda position: position.on_device)
+    return others + waits
 
 
 def _is_known(position: GroupPosition, row: RankRow) -> bool:
@@ -96,17 +99,10 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
     awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
     # A rank is `blocked` if it waits for peers or for its device. An awaited rank that does neither is to blame.
-    unblocked = [observed for observed in live_ranks if not observed.blocked]
     if cause is not None and (culprits := [observed for observed in awaited if not observed.blocked]):
         return Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
-
-    if unblocked:  # the stalled devices may wait for these ranks in a send or receive, which no position shows
-        stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
-        reason = f"the device of {stalled_ranks} is stalled, and others are not"
-        # Blame them only if all are past their timeout (`over`) and use no CPU. Otherwise they may still be working.
-        if all(observed.over and observed.row.cpu < IDLE_CPU for observed in unblocked):
-            return Diagnosis.among(live_ranks, "behind", unblocked, [reason])
-        return Diagnosis.among(live_ranks, "inconclusive", live_ranks, [reason])
+    if unblocked := [observed for observed in live_ranks if not observed.blocked]:
+        return _diagnose_unseen_wait(live_ranks, unblocked)
 
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
@@ -114,6 +110,19 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     # Every awaited rank is blocked itself. If it has not arrived, then its device is stuck before the collective.
     kind = "device-stuck" if cause.kind == "not-arrived" else cause.kind
     return Diagnosis.among(live_ranks, kind, awaited, cause.because)
+
+
+def _diagnose_unseen_wait(live_ranks: Sequence[ObservedRank], unblocked: list[ObservedRank]) -> Diagnosis:
+    """Judge a stall in which the `unblocked` ranks wait for nothing, and no collective waits for them.
+
+    The stalled devices may still wait for them in a send or receive, as in a pipeline. No position shows that.
+    """
+    stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
+    reason = f"the device of {stalled_ranks} is stalled, and others are not"
+    # Blame them only if all are past their timeout (`over`) and use no CPU. Otherwise they may still be working.
+    if all(observed.over and observed.row.cpu < IDLE_CPU for observed in unblocked):
+        return Diagnosis.among(live_ranks, "behind", unblocked, [reason])
+    return Diagnosis.among(live_ranks, "inconclusive", live_ranks, [reason])
 
 
 def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
@@ -150,6 +159,7 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     if cause is None:
         return None
 
+    # Some members may not have been compared, so the majority is counted against all devices of the group.
     group = positions[cause.culprits[0]].group
     group_size = sum(
         position.group == group and position.on_device for observed in live_ranks for position in observed.standings

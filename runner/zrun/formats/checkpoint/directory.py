@@ -162,7 +162,7 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
 
     Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. Unfinished saves
-    are omitted; zrun.formats.checkpoint.pruning lists them.
+    are omitted; zrun.formats.checkpoint.leftovers lists them.
     """
     folders = [(name, parse_step(name)) for name in get_storage(directory).folders(directory)]
     if not folders:

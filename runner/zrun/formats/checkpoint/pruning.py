@@ -1,32 +1,18 @@
 """Deletes expired checkpoints and the leftovers of interrupted saves.
 
-`directory` is always the job's `checkpoint.dir`, and an `entry` is one folder below it. The functions that delete are:
-
-    remove          one checkpoint
-    delete          the checkpoints that `plan_pruning` has found to be expired
-    remove_steps    the checkpoints that are of no use once the job has succeeded
-    drop            an unfinished or replaced save, whose name may be needed at once
-    clear           one of the `leftovers`
-    empty_trash     what had to wait in the trash for its readers
-
 A half-deleted folder must not look like a checkpoint. On a file system (a `Path`), it is therefore renamed into
 `.zrun/trash` first. Where that is impossible, as in an object store, its manifest is deleted first.
 
-Likewise, a save is normally written to a `.tmp` folder and then renamed. On storage without renames, it is *written in
-place*, under a unique name such as `step-000500.attempt-2`, and is finished once it has a manifest.
+A folder with *added files* is never deleted. Those are files that the user or a tool has put there, such as an export.
 
-Three things protect a checkpoint: a *pin* that the user has set, a reader's lock (object stores have none), and *added
-files*. Those are files that the user or a tool has put into the folder, such as an export.
+`directory` is always the job's `checkpoint.dir`, and an `entry` is one folder below it.
 """
 
 import errno
-import re
 import secrets
 import shutil
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.storage import moves, read_lock
@@ -35,31 +21,12 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
-from zrun.formats.checkpoint.directory import (
-    CONTROL,
-    CheckpointInfo,
-    claims,
-    has_manifest,
-    newest_resume_step,
-    parse_prefix,
-    scan,
-)
+from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, claims, newest_resume_step, parse_prefix, scan
+from zrun.formats.checkpoint.leftovers import Leftover
 from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
 
-UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?\.tmp")
-"""The name of a checkpoint that is being written, or whose writer died. The groups are its step and attempt."""
-
-
-@dataclass(frozen=True, slots=True)
-class Leftover:
-    """The remains of an interrupted save, replacement or deletion. `age_s` is the time since its last change."""
-
-    path: StoragePath
-    what: str
-    """A description for the user, such as "partly deleted"."""
-    bytes: int
-    age_s: float
+# Choosing what to delete
 
 
 def plan_pruning(
@@ -89,6 +56,25 @@ def plan_pruning(
 
 def _describe_added_files(checkpoint: CheckpointInfo) -> str:
     return describe_added(find_added(checkpoint.path))
+
+
+def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
+    """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
+    # A decision's `found` is the checkpoint that it is about.
+    expired = sorted((decision for decision in decided if not decision.keep), key=lambda decision: decision.found.step)
+    return [decision for decision in expired if remove(directory, decision.found.path)]
+
+
+def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
+    """Delete the cached checkpoints of these steps, because the job has succeeded. Raises OSError.
+
+    Under Trainer and Lightning, zrun's checkpoints are only a *cache* for restarts, beside the framework's own.
+    """
+    proposed = [checkpoint for checkpoint in scan(directory, tensors=False) if checkpoint.step in steps]
+    for checkpoint in select_deletable(directory, proposed, Occasion.JOB_SUCCEEDED):
+        remove(directory, checkpoint.path)
+    # Frozen weights may be stored once for all checkpoints. They go when no checkpoint refers to them any more.
+    frozen_store.remove_unused(directory)
 
 
 def select_deletable(
@@ -123,23 +109,7 @@ def select_deletable(
     return deletable
 
 
-def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
-    """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
-    # A decision's `found` is the checkpoint that it is about.
-    expired = sorted((decision for decision in decided if not decision.keep), key=lambda decision: decision.found.step)
-    return [decision for decision in expired if remove(directory, decision.found.path)]
-
-
-def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
-    """Delete the cached checkpoints of these steps, because the job has succeeded. Raises OSError.
-
-    Under Trainer and Lightning, zrun's checkpoints are only a *cache* for restarts, beside the framework's own.
-    """
-    proposed = [checkpoint for checkpoint in scan(directory, tensors=False) if checkpoint.step in steps]
-    for checkpoint in select_deletable(directory, proposed, Occasion.JOB_SUCCEEDED):
-        remove(directory, checkpoint.path)
-    # Frozen weights may be stored once for all checkpoints. They go when no checkpoint refers to them any more.
-    frozen_store.remove_unused(directory)
+# Deleting one folder
 
 
 def remove(directory: StoragePath, entry: StoragePath) -> bool:
@@ -182,20 +152,18 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     state = SavedState(changes=describe_added(find_added(entry)))
     reason_to_keep = find_reason_to_keep(state, Occasion.REWRITTEN)
 
-    # The name of a save that was written in place is unique, so it need not be freed.
-    is_written_in_place = parse_prefix(entry.name) is not None
-    if is_written_in_place or not isinstance(directory, Path) or not isinstance(entry, Path):
+    # On storage without renames, each save has a unique name such as `step-000500.attempt-2`, which need not be freed.
+    has_unique_name = parse_prefix(entry.name) is not None
+    if not has_unique_name and isinstance(directory, Path) and isinstance(entry, Path):
         if not reason_to_keep:
-            remove(directory, entry)
+            _discard(directory, entry)
             return True
-        kept_as = entry
-    elif reason_to_keep:
-        kept_as = set_aside(directory, entry)
-    else:
-        _discard(directory, entry)
+        entry = set_aside(directory, entry)
+    elif not reason_to_keep:
+        remove(directory, entry)
         return True
 
-    warn(f"an outdated checkpoint is kept as {kept_as}, because {reason_to_keep}")
+    warn(f"an outdated checkpoint is kept as {entry}, because {reason_to_keep}")
     return False
 
 
@@ -208,11 +176,24 @@ def _discard(directory: Path, entry: Path) -> None:
         _delete_trashed(trash_path)
 
 
-def set_aside(directory: Path, entry: Path) -> Path:
-    """Move an entry to the leftovers directory and return its new path. Raises OSError."""
-    target = make_control_dir(directory, "leftovers") / f"{entry.name}.{secrets.token_hex(3)}"
-    moves.move(entry, target)
-    return target
+def clear(directory: StoragePath, leftover: Leftover) -> bool:
+    """Delete a leftover. Return False in the same cases as `remove`. Raises OSError."""
+    if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
+        return _delete_trashed(leftover.path)
+    return remove(directory, leftover.path)
+
+
+# The trash and the other folders in `.zrun`
+
+
+def empty_trash(directory: StoragePath) -> None:
+    """Delete the entries in the trash that have no readers. Raises OSError."""
+    if not isinstance(directory, Path):
+        return  # object stores have no trash
+    folder = directory / CONTROL / "trash"
+    if folder.is_dir():
+        for entry in sorted(folder.iterdir()):
+            _delete_trashed(entry)
 
 
 def _move_to_trash(directory: Path, entry: Path) -> Path | None:
@@ -229,67 +210,15 @@ def _delete_trashed(trash: Path) -> bool:
     return True
 
 
+def set_aside(directory: Path, entry: Path) -> Path:
+    """Move an entry to the leftovers directory and return its new path. Raises OSError."""
+    target = make_control_dir(directory, "leftovers") / f"{entry.name}.{secrets.token_hex(3)}"
+    moves.move(entry, target)
+    return target
+
+
 def make_control_dir(directory: Path, name: str) -> Path:
     """Create and return a subdirectory of `.zrun`. Raises OSError."""
     folder = directory / CONTROL / name
     make_shared_folder(folder)
     return folder
-
-
-def unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]]:
-    """(folder, step, attempt) of checkpoints that are being written or were never finished."""
-    store = get_storage(directory)
-    saves: list[tuple[StoragePath, int, int]] = []
-    for name in store.folders(directory):
-        entry = directory / name
-        # `parse_prefix` gives (500, 2) for `step-000500.attempt-2`, and None unless the save is written in place.
-        if in_place_save := parse_prefix(name):
-            if not has_manifest(entry):
-                saves.append((entry, *in_place_save))
-        elif match := UNFINISHED.fullmatch(name):
-            saves.append((entry, int(match[1]), int(match[2])))
-    return saves
-
-
-def leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
-    """List the leftovers. A save in progress is included, and differs only by its age."""
-    # The claims are keyed by attempt.
-    newest_attempt = max(claims(directory), default=0)
-    remains: list[Leftover] = []
-    for entry, _, attempt in unfinished(directory):
-        attempt_state = "is over" if attempt < newest_attempt else "may be writing it"
-        remains.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {attempt_state}", now_unix))
-
-    if isinstance(directory, Path):
-        for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
-            folder = directory / CONTROL / name
-            entries = sorted(folder.iterdir()) if folder.is_dir() else []
-            remains += [_leftover(entry, description, now_unix) for entry in entries]
-
-    if (frozen_folder := frozen_store.find_unused(directory)) is not None:
-        remains.append(_leftover(frozen_folder, "frozen weights that no checkpoint refers to", now_unix))
-    return remains
-
-
-def clear(directory: StoragePath, leftover: Leftover) -> bool:
-    """Delete a leftover. Return False in the same cases as `remove`. Raises OSError."""
-    if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
-        return _delete_trashed(leftover.path)
-    return remove(directory, leftover.path)
-
-
-def empty_trash(directory: StoragePath) -> None:
-    """Delete the entries in the trash that have no readers. Raises OSError."""
-    if not isinstance(directory, Path):
-        return  # object stores have no trash
-    folder = directory / CONTROL / "trash"
-    if folder.is_dir():
-        for entry in sorted(folder.iterdir()):
-            _delete_trashed(entry)
-
-
-def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:
-    size, changed_at = get_storage(entry).contents(entry)
-    if added := find_added(entry):
-        description = f"{description}, but {describe_added(added)}"
-    return Leftover(entry, description, size, max(0.0, now_unix - changed_at))

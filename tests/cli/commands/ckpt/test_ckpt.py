@@ -18,6 +18,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import CONTROL, scan
+from zrun.formats.checkpoint.leftovers import list_leftovers
 
 Captured = pytest.CaptureFixture[str]
 
@@ -188,14 +189,12 @@ def test_ls_names_the_scripts_own_newest_checkpoint(make_run, tmp_path, capsys):
 
 
 def test_ls_survives_a_save_that_begins_while_it_lists(run, capsys, monkeypatch):
-    list_leftovers = pruning.leftovers
-
     def list_and_begin_save(*arguments):
         leftovers = list_leftovers(*arguments)
         (run.checkpoints / "step-000050.attempt-1.tmp").mkdir()
         return leftovers
 
-    monkeypatch.setattr(pruning, "leftovers", list_and_begin_save)
+    monkeypatch.setattr("zrun.cli.commands.ckpt.main.list_leftovers", list_and_begin_save)
     assert [row["step"] for row in told(capsys, "ls")] == [40, 30, 20, 10]
 
 

@@ -18,8 +18,9 @@ from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.decisions.views.decoding import decode_status
-from zrun.formats.checkpoint import drafts, pins, pruning
+from zrun.formats.checkpoint import drafts, pins
 from zrun.formats.checkpoint.directory import CheckpointInfo, mark_damaged, scan, unmark_damaged
+from zrun.formats.checkpoint.leftovers import list_leftovers, list_unfinished
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -225,11 +226,11 @@ def _rows(directory: StoragePath) -> list[dict[str, Any]]:
 def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     """List the temporary directories of unfinished saves, which use space but are not checkpoints yet."""
     now = datetime.now(UTC).timestamp()
-    # `unfinished` knows each directory's step and attempt, and `leftovers` its size and age.
-    leftovers = {leftover.path: leftover for leftover in pruning.leftovers(directory, now)}
+    # `list_unfinished` knows each directory's step and attempt, and `list_leftovers` its size and age.
+    leftovers = {leftover.path: leftover for leftover in list_leftovers(directory, now)}
     finished_drafts = {draft.folder for draft, _ in drafts.find_finished(directory)}
     rows = []
-    for path, step, attempt in reversed(pruning.unfinished(directory)):
+    for path, step, attempt in reversed(list_unfinished(directory)):
         leftover = leftovers.get(path)
         if leftover is None:
             continue  # a running job has begun this save between the two scans

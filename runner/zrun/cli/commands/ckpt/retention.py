@@ -22,7 +22,7 @@ from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint import drafts, pins, pruning
 from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.directory import scan
-from zrun.formats.checkpoint.pruning import Leftover
+from zrun.formats.checkpoint.leftovers import Leftover, list_leftovers
 from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 
 
@@ -103,7 +103,7 @@ def prune(
     # stay, because the next attempt commits it.
     finished_drafts = {draft.folder for draft, _ in drafts.find_finished(directory)}
     leftovers = [
-        leftover for leftover in pruning.leftovers(directory, time.time()) if leftover.path not in finished_drafts
+        leftover for leftover in list_leftovers(directory, time.time()) if leftover.path not in finished_drafts
     ]
     old_leftovers = [leftover for leftover in leftovers if leftover.age_s >= age_s and not find_added(leftover.path)]
 
