@@ -1,7 +1,7 @@
 """Turns a job into a run that has started: chooses the run, prepares its directory and starts its supervisor.
 
 The hard part is the choice. A launch that is repeated after a preemption must continue its run, whereas the next member
-of a sweep must not. Start with start/embedded.py, and then read choice.py. zrun.cli calls this package, and follows the
+of a sweep must not. Start with start/embedded.py, and then read choice/. zrun.cli calls this package, and follows the
 run in the terminal.
 
 Starting a run:
@@ -17,7 +17,7 @@ Starting a run:
 
 Choosing the run:
 
-    choice.py               the pure decision
+    choice/                 the pure decision
     past_runs.py            looks up the facts about an earlier run
     job_file.py             compares a job file with earlier runs; job_file_record.py stores what that needs
     same_command.py         the same for a command, with command_record.py

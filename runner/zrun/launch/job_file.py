@@ -30,16 +30,9 @@ from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.formats import other_runs
 from zrun.launch import runs, slurm_runs
-from zrun.launch.choice import (
-    LaunchRequest,
-    Relation,
-    RunChoice,
-    choose_run,
-    choose_submitted,
-    is_unfinished,
-    last_of_training,
-    runs_of_task,
-)
+from zrun.launch.choice.by_name import last_of_training
+from zrun.launch.choice.decision import choose_run, choose_submitted, runs_of_task
+from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_unfinished
 from zrun.launch.identity.job_changes import list_changes
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.past_runs import StoredRun

@@ -25,7 +25,7 @@ from zrun.core.command.launcher_words import starts_launcher
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
 from zrun.launch import launch_record, runs
-from zrun.launch.choice import LaunchRequest, PastRun
+from zrun.launch.choice.records import LaunchRequest, PastRun
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.identity import old_records
 from zrun.launch.identity.invocation import Caller, Invocation, settings_of, which_copy

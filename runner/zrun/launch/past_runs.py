@@ -1,6 +1,6 @@
 """Looks up what `choose_run` asks about earlier runs, in their directories.
 
-`choose_run` (choice.py) decides whether a launch continues an earlier run. StoredRun implements its protocol `PastRun`.
+`choose_run` (choice/) decides whether a launch continues an earlier run. StoredRun implements its protocol `PastRun`.
 Each property reads its files only when it is asked.
 """
 
@@ -15,7 +15,7 @@ from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.launch import runs
-from zrun.launch.choice import Match, Relation
+from zrun.launch.choice.records import Match, Relation
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.supervisor.slurm_job import SlurmJob
 

@@ -2,7 +2,7 @@
 
 Say that `zrun train.py` was preempted, and is run again. The launch then uses a Command in three steps:
 
-1. `choose` picks the run to continue, while the caller holds the launch lock. The rules are in choice.py, which gets
+1. `choose` picks the run to continue, while the caller holds the launch lock. The rules are in choice/, which gets
    each earlier run as a CommandRun that compares itself with the command.
 2. `record` stores the command's identity, once the run's directory exists.
 3. If the job fails, `was_refused` says whether the choice was wrong, so that a new run must start instead.
@@ -32,7 +32,8 @@ from zrun.core.storage.path import parse_location
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
-from zrun.launch.choice import LaunchRequest, Match, PastRun, Relation, RunChoice, Source, choose_run, runs_of_task
+from zrun.launch.choice.decision import choose_run, runs_of_task
+from zrun.launch.choice.records import LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.identity import old_records
 from zrun.launch.identity.invocation import Invocation, settings_of

@@ -19,7 +19,7 @@ from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.supervisor import start

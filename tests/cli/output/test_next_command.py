@@ -15,7 +15,7 @@ from zrun.cli.main import main
 from zrun.client.lookup import Target
 from zrun.core.resume_advice import repeat_command
 from zrun.decisions.views.decoding import decode_status
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.same_command import Command
 from zrun.launch.start import embedded
 from zrun.spec.job import JobSpec, Torchrun, spec_to_dict

@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from zrun.capture.refusal import refuse_value
 from zrun.capture.script.own_code import OwnCode
-from zrun.capture.variables import atoms, bulk, readings
+from zrun.capture.variables import atoms, readings
 from zrun.capture.variables.atoms import MISSING
+from zrun.capture.variables.bulk_changes import Digests
 from zrun.capture.variables.views.sets import is_saved_elsewhere
 from zrun.capture.variables.views.view import Kind, View
 
@@ -37,7 +38,7 @@ class History:
     clocks: readings.VariableClocks
     """Tells which variables hold a reading of a clock, such as `start = time.time()`."""
     has_baseline: bool = False
-    large: bulk.Digests = field(default_factory=bulk.Digests)
+    large: Digests = field(default_factory=Digests)
     """The digests of large values at the baseline. A save omits those that still match."""
     first: dict[str, Any] = field(default_factory=dict)
     """The immutable values at the baseline by path, and digests of what small lists and tensors held."""

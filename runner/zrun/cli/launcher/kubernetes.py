@@ -33,7 +33,8 @@ from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
 from zrun.launch import runs
-from zrun.launch.choice import describe_changes, last_of_training
+from zrun.launch.choice.by_name import last_of_training
+from zrun.launch.choice.decision import describe_changes
 from zrun.launch.job_file import JobFile
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.start.checkpoint_dir import check_checkpoints

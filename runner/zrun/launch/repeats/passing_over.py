@@ -11,7 +11,7 @@ from pathlib import Path
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.launch import command_record, finished_launches, runs
-from zrun.launch.choice import PastRun
+from zrun.launch.choice.records import PastRun
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_command import LaunchCommand
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
-from zrun.launch.choice import PastRun
+from zrun.launch.choice.records import PastRun
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.same_command import mark_twins

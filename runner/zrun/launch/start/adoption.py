@@ -16,7 +16,7 @@ from zrun.core.errors import UsageError
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
 from zrun.launch import command_record, runs
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.supervisor.start import LOCK_STAYS_S
 

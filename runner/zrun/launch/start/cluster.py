@@ -18,7 +18,7 @@ from zrun.core.states import FINAL
 from zrun.core.stdio import say
 from zrun.formats import other_runs
 from zrun.launch import runs
-from zrun.launch.choice import choose_run
+from zrun.launch.choice.decision import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan

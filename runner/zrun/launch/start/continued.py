@@ -14,7 +14,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats import other_runs
 from zrun.launch import same_command
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command

@@ -26,7 +26,7 @@ from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.formats import other_runs
 from zrun.launch import runs, slurm_runs
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work

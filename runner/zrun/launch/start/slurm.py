@@ -26,7 +26,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.core.strings.formatting import format_list
 from zrun.launch import runs
-from zrun.launch.choice import RunChoice
+from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.embedded import announce_choice, create_run, unless_foreign

@@ -35,7 +35,7 @@ from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.launch import command_record, launch_environment, runs, slurm_runs
-from zrun.launch.choice import describe_resume
+from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options

@@ -1,0 +1,200 @@
+"""The inputs and the result of `choose_run`: what the user asks for, the earlier runs, and the choice."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, Protocol
+
+from zrun.client.slurm_standing import Standing
+from zrun.core.resume_point import SavedWork
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL, JobState
+from zrun.launch.supervisor.slurm_job import SlurmJob
+
+ENDED_FOR_GOOD: Final = FINAL - {JobState.PREEMPTED}
+"""A run in one of these states continues only on request, or after a requeue."""
+MOST_NAMED: Final = 5
+"""How many files, variables or runs a message lists."""
+
+
+class Source(Enum):
+    """How a launch was asked for, which says how its runs are recognized."""
+
+    JOB_FILE = auto()
+    NAMED_COMMAND = auto()
+    COMMAND = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchRequest:
+    """What the user has asked for.
+
+    Attributes:
+        place: The runs' parent directory or their coordinator, for messages.
+        resume: The id given with `--resume`; empty without one, and None without the option.
+        observe: `--observe` was given, with which a command does not continue its last run unasked.
+        slurm: The enclosing Slurm job. At a submission, it has no id yet.
+        on_cluster: The job goes to a standalone coordinator.
+        attach: If a run is live at that coordinator, follow it instead of failing.
+        once: The key of `--once`. A run that has finished at that coordinator with this key is not repeated.
+        goes_back: `--step` was given, with which a run that has succeeded can be resumed too.
+        is_launch: The request comes from a launcher below a command, such as a torchrun line in a shell script.
+
+    """
+
+    name: str
+    place: str
+    source: Source = Source.JOB_FILE
+    fresh: bool = False
+    resume: str | None = None
+    observe: bool = False
+    slurm: SlurmJob | None = None
+    on_cluster: bool = False
+    attach: bool = False
+    once: str = ""
+    goes_back: bool = False
+    is_launch: bool = False
+
+    @property
+    def submits(self) -> bool:
+        """Whether the launch is about to submit a Slurm job, and so runs outside an allocation."""
+        return self.slurm is not None and not self.slurm.id
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """How an earlier run with the same settings and as many arguments compares with this launch.
+
+    Attributes:
+        changed: The variables that had other values.
+        other_arguments: How many arguments had other values.
+        is_incidental: Those differences may have come about by themselves, as with today's date in a name.
+        is_recorded: Releases up to 0.2.0 kept no record, so their runs continue only on request.
+        has_twin: Another run had the same identity, at the same time or below the same command.
+        other_contents: Those of the other arguments that name a file which the command has written.
+
+    """
+
+    changed: tuple[str, ...] = ()
+    other_arguments: int = 0
+    is_incidental: bool = False
+    is_recorded: bool = True
+    has_twin: bool = False
+    other_contents: tuple[str, ...] = ()
+
+    @property
+    def distance(self) -> int:
+        """The number of variables and arguments that differ."""
+        return len(self.changed) + self.other_arguments
+
+    @property
+    def is_exact(self) -> bool:
+        return self.is_recorded and not self.distance
+
+    def describe(self) -> str:
+        """Say how the run was started."""
+        if self.other_arguments and self.other_arguments == len(self.other_contents):
+            return f"another content of {', '.join(self.other_contents[:MOST_NAMED])}"
+        if self.other_arguments:
+            return "other arguments"
+        return f"other values of {', '.join(self.changed[:MOST_NAMED])}" if self.changed else "another release"
+
+
+class Relation(Enum):
+    """What an earlier run is to a launch that recognizes its runs by their name."""
+
+    SAME = auto()
+    CHANGED = auto()
+    """It is the same training, with other arguments."""
+    OTHER = auto()
+    """It may be another training, such as another member of a sweep."""
+
+
+class PastRun(Protocol):
+    """What is known of an earlier run."""
+
+    @property
+    def job(self) -> str: ...
+    @property
+    def folder(self) -> RunFolder: ...
+    @property
+    def state(self) -> str:
+        """Its JobState, or "" if it has none yet."""
+
+    @property
+    def address(self) -> str: ...
+    @property
+    def is_live(self) -> bool: ...
+    @property
+    def slurm(self) -> SlurmJob | None:
+        """The Slurm job that launched it last."""
+
+    @property
+    def standing(self) -> Standing | None:
+        """The state of another Slurm job that holds the run, so that this launch cannot have it. Otherwise None."""
+
+    @property
+    def was_killed_by_slurm(self) -> bool: ...
+    @property
+    def saved_work(self) -> SavedWork: ...
+    @property
+    def lists_checkpoints(self) -> bool:
+        """Its verdict names a checkpoint of zrun's."""
+
+    @property
+    def once_key(self) -> str: ...
+    @property
+    def match(self) -> Match | None:
+        """How the run's command compares with this one, or None if they have too little in common."""
+
+    @property
+    def relation(self) -> Relation: ...
+    @property
+    def differences(self) -> str:
+        """How the launch's arguments differ from the run's; "" if they do not."""
+
+    @property
+    def refusal(self) -> str:
+        """Why the ranks refused to continue this run unasked, having found other settings; "" if they did not."""
+
+    @property
+    def edited(self) -> list[str]:
+        """The modules and settings files that differ from those that it has read."""
+
+    @property
+    def deleted(self) -> list[str]:
+        """Its output folders that are gone."""
+
+
+def is_unfinished(run: PastRun) -> bool:
+    """Whether the run is live, or was interrupted from outside."""
+    return run.state not in ENDED_FOR_GOOD
+
+
+@dataclass(frozen=True, slots=True)
+class RunChoice:
+    """The run that a launch should use.
+
+    Attributes:
+        folder: The run to resume, or None to start a new one.
+        message: Explains the choice to the user.
+        done: The run is not to be started: it has succeeded, or a cluster has it, and it is only followed.
+        requeued: Slurm has killed every process of the previous launch, by a requeue or by ending its job.
+        unasked: The run continues only because the command is the same.
+        earlier_attempts: How many attempts the run made before it had this directory.
+        warning: Says how the launch differs from the run that it continues.
+        is_submitted: This Slurm job was submitted for the run.
+
+    """
+
+    folder: RunFolder | None
+    message: str
+    done: bool = False
+    requeued: bool = False
+    unasked: bool = False
+    earlier_attempts: int = 0
+    warning: str = ""
+    is_submitted: bool = False
+
+
+NEW_RUN: Final = RunChoice(None, "")
+"""Start a new run, without a message."""
