@@ -10,7 +10,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from zrun.restart.verify.results import Risk
-from zrun.state.data import passes
+from zrun.state.data import loader_parts
 from zrun.state.loaders.pool import SkipPlan, clock
 from zrun.state.loaders.pool_marks import pack_mark, unpack_mark
 from zrun.state.loaders.saved_workers import basic_state, is_running, marks_fit, restore_workers, state_between_passes
@@ -175,7 +175,7 @@ class OtherLoaders:
 def base_of(loader: Any) -> Any:
     """Return the DataLoader inside any wrappers, or None."""
     # `layers` is empty unless the object is a loader, or wraps exactly one.
-    base = passes.unwrap(loader) if passes.layers(loader) else None
+    base = loader_parts.unwrap(loader) if loader_parts.layers(loader) else None
     # A subclass may never have called DataLoader.__init__, which sets this attribute.
     is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)
     return base if is_initialized else None
