@@ -4,7 +4,7 @@ from msgspec.structs import replace
 from tests.decisions.playbook import After, fails, goes_on, killed, running
 from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 
-from zrun.coordinator.nodes.reports import EventSummary
+from zrun.coordinator.nodes.event_summary import EventSummary
 from zrun.decisions.events import FindingReported
 from zrun.decisions.views.findings import findings_view
 from zrun.decisions.views.notifications import list_notifications

@@ -13,7 +13,9 @@ from zrun.coordinator.cluster.isolation import JobErrorGuard
 from zrun.coordinator.cluster.workloads import WorkloadWatch
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import EVENTS_PER_SAVE
-from zrun.coordinator.nodes.reports import ALIVE_S, Assignment, derive_events
+from zrun.coordinator.nodes.attempt_start import ALIVE_S
+from zrun.coordinator.nodes.event_summary import Assignment
+from zrun.coordinator.nodes.reports import derive_events
 from zrun.coordinator.quiet_nodes import QuietNodes
 from zrun.coordinator.slowness import check_slowness
 from zrun.coordinator.watchdog import check_job

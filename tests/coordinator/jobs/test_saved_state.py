@@ -11,7 +11,7 @@ from tests.simulation.stories import play
 
 from zrun.coordinator.jobs.saved_state import SavedState, decode_state, encode_state, schema_hash
 from zrun.coordinator.journal.log import Journal, Listener, StateRow
-from zrun.coordinator.nodes.reports import EventSummary
+from zrun.coordinator.nodes.event_summary import EventSummary
 from zrun.decisions.events import ProgressVerified, Submitted
 
 

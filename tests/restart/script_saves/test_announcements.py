@@ -21,7 +21,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.restart.script_saves import hooks, restart_args
 from zrun.restart.script_saves.announcements import announcer
 from zrun.restart.script_saves.options import resume_names
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of
 
@@ -30,7 +30,7 @@ __all__ = ["install", "parse", "start"]
 
 @pytest.mark.parametrize("handler", [False, True])
 def test_a_plain_loops_save_is_reported_once_training_has_continued(start, monkeypatch, handler):
-    monkeypatch.setattr(sigterm, "scripts_handler", lambda _: handler)
+    monkeypatch.setattr(script_handlers, "scripts_handler", lambda _: handler)
     attempt = start(1).train(3).save()
     assert announced(attempt) == []
     assert announced(attempt.train(2)) == [3]

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.state.memory import exchange as snapshot_exchange
+from zrun.state.memory.readings import Spending
 from zrun.state.snapshot.sealing import Snapshot
 from zrun.watch.rank.consensus import Consensus
 
@@ -18,7 +19,7 @@ def test_copying_sealing_and_the_lost_lead_are_each_charged_once_and_allocating_
 
     monkeypatch.setattr(snapshot_exchange, "time", SimpleNamespace(perf_counter=lambda: now[0]))
     monkeypatch.setattr(snapshot_exchange, "synchronize", lambda _: spend(lead_s))
-    spending = snapshot_exchange.Spending(None)
+    spending = Spending(None)
     exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, spending)
     snapshots = SimpleNamespace(sealing=False, pending=None, lent=lambda: (False, False))
 

@@ -6,7 +6,7 @@ from zrun.core import env
 from zrun.core.ipc.heartbeat import Flag, create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.rank import held_warnings, sigterm
+from zrun.watch.rank import held_warnings, script_handlers
 from zrun.watch.rank.context import RankContext
 
 
@@ -20,11 +20,11 @@ def test_a_signal_to_the_rank_alone_reaches_its_handler_and_preempts_nothing(tmp
     handled = []
     before = signal.signal(signal.SIGUSR1, lambda number, _: handled.append(number))
     request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, before))
-    sigterm.hold_handler(rank)
+    script_handlers.hold_handler(rank)
     signal.raise_signal(signal.SIGUSR1)
     assert handled == []
 
-    rank.part(held_warnings.HeldWarnings).look(bytes([signal.SIGUSR1]), sigterm.scripts_handler)
+    rank.part(held_warnings.HeldWarnings).look(bytes([signal.SIGUSR1]), script_handlers.scripts_handler)
     assert handled == [signal.SIGUSR1]
     assert not rank.has_flag(Flag.TERM_SEEN)
     assert not rank.has_flag(Flag.WARNED)

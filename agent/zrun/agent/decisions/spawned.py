@@ -8,14 +8,13 @@ make a group fail:
 - the script fails just after a rank has;
 - a rank has failed, the others wait for it, and the script only waits for them.
 
-A group's *members* are its ranks, and its *children* the members other than the script itself. A *command* is a
-subprocess of the script, as in `os.system("pkill -f worker")`. zrun sees the script's own `os.kill`, but not a
-command's signals, so a rank that is killed while a command runs may have been ended on purpose.
+A group's *members* are its ranks, and its *children* the members other than the script itself.
 """
 
 from dataclasses import dataclass, field
 from typing import Final
 
+from zrun.agent.decisions.attempt.script_signals import ENDING_SIGNALS, ScriptCommands, ScriptSignals
 from zrun.agent.decisions.rank import WorkerRecord, ended_by_us
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.group_position import POINT_TO_POINT
@@ -25,12 +24,6 @@ AFTERMATH_S: Final = 5.0
 """For this long after its end, a group stays in the reports, and can explain a failure of the script."""
 STRANDED_S: Final = 30.0
 """How long the other ranks must wait for a failed one before the group fails."""
-_COMMAND_S: Final = 2.0
-"""A command of the script that has run this recently may have been `kill`. Linux does not tell who sent a signal."""
-_STOPS_WITHIN_S: Final = 1.0
-"""A rank may still write heartbeats for this long after the script has paused it."""
-_ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT"})
-_PAUSING_SIGNALS: Final = frozenset({"SIGSTOP", "SIGTSTP"})
 _OWN_SIGNALS: Final = frozenset({"SIGABRT", "SIGALRM", "SIGINT"})
 """A process usually brings these on itself, so they count as its errors."""
 
@@ -55,23 +48,14 @@ class SpawnedGroup:
     """The ranks that have destroyed the group."""
 
     # Evidence of who has ended or paused a member
-    sent_signals: set[str] = field(default_factory=set)
-    """Those of _ENDING_SIGNALS that the script has sent to a child. If there are any, it is ending the group."""
-    other_signals: set[str] = field(default_factory=set)
-    """The signals that the script has probably sent as messages, or to other processes."""
+    signals: ScriptSignals = field(default_factory=ScriptSignals)
+    """What the script has sent. With any `signals.ending`, such as SIGTERM to a child, it is ending the group."""
+    commands: ScriptCommands = field(default_factory=ScriptCommands)
+    """When the script has run a subprocess, which may have been `pkill`."""
     killed: set[int] = field(default_factory=set)
     """The ranks that have died of a signal that the script has not sent."""
-    self_killed: set[int] = field(default_factory=set)
-    """The ranks that have sent a signal to themselves."""
     killed_during_command: set[int] = field(default_factory=set)
     """The ranks that a command of the script may have killed."""
-    paused_at: dict[int, float] = field(default_factory=dict)
-    """When the script paused each rank. The entry goes when the script lets the rank continue."""
-    awaited_command_unix: float | None = None
-    """When the script started its last command, or None unless it waits for that command's end."""
-    commands_since_unix: float = 0.0
-    commands_until_unix: float = 0.0
-    """The latest period in which commands of the script are known to have run."""
 
     # Conclusions, which exits/group_failures.py sets
     has_failed: bool = False
@@ -123,55 +107,26 @@ class SpawnedGroup:
         return self.ended_at is not None and now >= self.ended_at + AFTERMATH_S
 
     def apply_event(self, sender: WorkerRecord, note: RankEvent, now: float) -> None:
-        """Record an event of the script or of a rank. In SIGNAL_SENT, pid 0 stands for several processes."""
+        """Record an event of the script or of a rank."""
         is_member = self.members.get(sender.rank) is sender
         match note.get("kind"):
             case RankEventKind.LEFT_GROUP if is_member:
                 self.left.add(sender.rank)
             case RankEventKind.COMMAND_STARTED if self.is_complete:
-                self.record_command(note["at"])
-                self.awaited_command_unix = note["at"] if note.get("waits") else None
-
-            case RankEventKind.SIGNAL_SENT if note["name"] in _PAUSING_SIGNALS:
-                self.paused_at.update(dict.fromkeys(self._receivers(note["pid"]), now))
-            case RankEventKind.SIGNAL_SENT if note["name"] == "SIGCONT":
-                for rank in self._receivers(note["pid"]):
-                    self.paused_at.pop(rank, None)
-            case RankEventKind.SIGNAL_SENT if is_member and note["pid"] == sender.pid:
-                self.self_killed.add(sender.rank)
-            case RankEventKind.SIGNAL_SENT if note["pid"] in (child.pid for child in self.children):
-                signals = self.sent_signals if note["name"] in _ENDING_SIGNALS else self.other_signals
-                signals.add(note["name"])
-            case RankEventKind.SIGNAL_SENT if not note["pid"]:
-                self.other_signals.add(note["name"])
-
-    def _receivers(self, pid: int) -> list[int]:
-        """Return the ranks that a signal to `pid` may have reached. For 0, that is all children."""
-        return [child.rank for child in self.children if pid in (0, child.pid)]
-
-    def record_command(self, unix: float) -> None:
-        """Note that a command runs at this time, which extends the latest period of commands or begins a new one."""
-        if unix >= self.commands_until_unix + _COMMAND_S:
-            self.commands_since_unix = unix
-        self.commands_until_unix = max(unix, self.commands_until_unix)
-
-    def may_run_command(self, unix: float) -> bool:
-        return self.commands_since_unix <= unix < self.commands_until_unix + _COMMAND_S
+                self.commands.record(note["at"])
+                self.commands.awaited_unix = note["at"] if note.get("waits") else None
+            case RankEventKind.SIGNAL_SENT:
+                self.signals.record(note["name"], note["pid"], sender if is_member else None, self.children, now)
 
     def record_exit(self, child: WorkerRecord) -> None:
-        """Add a child that has died of a signal to `killed`, unless zrun or the script has probably caused that.
-
-        Suppose that the script sends SIGTERM to rank 1. Deaths by SIGTERM are then its doing. So is a SIGABRT of rank
-        2, which may crash on losing its peer. But SIGKILL is never such a crash, so it must have come from outside.
-        """
+        """Add a child that has died of a signal to `killed`, unless zrun or the script has probably caused that."""
         if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
             return
-        was_sent = child.signal in self.sent_signals | self.other_signals
-        if was_sent or (self.sent_signals and child.signal != "SIGKILL"):
+        if self.signals.explain_death_by(child.signal):
             return
         if Flag.FINISHED not in child.flags:
             self.killed.add(child.rank)
-        if child.signal in _ENDING_SIGNALS and self.may_run_command(child.ended_unix) and not child.oom:
+        if child.signal in ENDING_SIGNALS and self.commands.may_run_at(child.ended_unix) and not child.oom:
             self.killed_during_command.add(child.rank)
 
     # Hangs
@@ -180,7 +135,7 @@ class SpawnedGroup:
     def is_idle(self) -> bool:
         """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
         active = self.active
-        if self.sent_signals or not active or any(map(self._is_paused, active)):
+        if self.signals.ending or not active or any(map(self.signals.is_paused, active)):
             return True  # the script has ended or paused a rank, or all have left
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return False  # the ranks wait for each other
@@ -197,12 +152,6 @@ class SpawnedGroup:
         is_any_blocked = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
         return len(active) < self.size or not is_any_blocked
 
-    def _is_paused(self, member: WorkerRecord) -> bool:
-        """A later heartbeat shows that the rank has continued, even if zrun has not seen the signal for that."""
-        if member.rank not in self.paused_at:
-            return False
-        return member.heartbeat is None or member.heartbeat.beat_at < self.paused_at[member.rank] + _STOPS_WITHIN_S
-
     @property
     def _holds_up_script(self) -> bool:
         """Whether the script cannot go on without this group: it is a member, or waits for its children."""
@@ -216,8 +165,8 @@ class SpawnedGroup:
             return False
         if child.error_report is not None or child.rank in self.killed_during_command:
             return False
-        if child.rank in self.self_killed:
-            # Some scripts end that way, to skip a teardown that hangs. Then no other rank misses this one.
+        if child.rank in self.signals.self_senders:
+            # A rank may kill itself at its end, to skip a teardown that hangs. Then no other rank reports an error.
             return any(member.error_report is not None for member in self.members.values())
         return True
 
@@ -237,8 +186,11 @@ class SpawnedGroup:
 
     def is_stranded(self, now: float) -> bool:
         """Whether the script is stuck behind ranks that wait for a failed one. NCCL does not notice a lost peer."""
-        if self.sent_signals or not self._holds_up_script or not self.active or not all(map(_is_waiting, self.active)):
+        if self.signals.ending or not self._holds_up_script:
             return False
+        if not self.active or not all(map(_is_waiting, self.active)):
+            return False
+
         failed = [
             child for child in self.children if child.error_report or child.exit_code or child.rank in self.killed
         ]

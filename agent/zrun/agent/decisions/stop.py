@@ -140,7 +140,7 @@ def _handlers_are_done(state: NodeState) -> bool:
     """Whether all ranks have entered the script's signal handler, and waiting for them is of no more use.
 
     If a signal has caused the stop, such as Slurm's SIGUSR1, a rank first saves. It then passes the signal to the
-    script's handler (watch/rank/sigterm.py), and sets Flag.HANDED_OVER. The handlers may run until the time is up, or
+    script's handler (script_handlers.py), and sets Flag.HANDED_OVER. The handlers may run until the time is up, or
     until some ranks have exited and all others are stuck in a collective.
     """
     record = state.record

@@ -107,10 +107,10 @@ def follow_commands(job: Job) -> None:
     now = time.time()
     for group in list(record.groups):
         # Skip a group whose script has started no command that it waits for, or whose command was not seen lately.
-        if group.awaited_command_unix is None or not group.may_run_command(now):
+        if group.commands.awaited_unix is None or not group.commands.may_run_at(now):
             continue
         rank_pids = {child.pid for child in record.living_children}
-        if _has_command(group.script.pid, rank_pids, now - group.awaited_command_unix):
+        if _has_command(group.script.pid, rank_pids, now - group.commands.awaited_unix):
             job.feed(e.CommandSeen(group.number, now))
 
 

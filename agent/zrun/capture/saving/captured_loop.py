@@ -34,7 +34,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.resume.state_sequence import StateSequence, Use
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.watch.guard import Guard
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of
@@ -199,5 +199,5 @@ class CapturedLoop:
         A loop that ends for a stop, or through the script's SIGTERM handler, is not complete and may be resumed.
         """
         self._sequence.saver.finish()
-        if self._rank.rank == 0 and not (self._training.stops.requested() or sigterm.handed_over(self._rank)):
+        if self._rank.rank == 0 and not (self._training.stops.requested() or script_handlers.handed_over(self._rank)):
             self._sequence.cache.training_ended(framework_saved=False)

@@ -20,7 +20,7 @@ from zrun.state.memory.account import time_to_earn
 from zrun.state.resume.state_sequence import StateSequence, Use
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.watch.guard import Guard
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
@@ -88,7 +88,7 @@ class LoopSaver(Saver, DiskPolicy):
 
         self._training.add_saver(self, first=True)
         # zrun now sees a SIGTERM before the script's own handler does.
-        sigterm.hold_handler(self._rank)
+        script_handlers.hold_handler(self._rank)
 
     def is_due(self) -> bool:
         """Return whether the counted step may be saved. The answer is equal on all ranks. Collective."""

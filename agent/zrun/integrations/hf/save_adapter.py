@@ -16,7 +16,7 @@ from zrun.integrations.hf import checkpoints
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.script_saves import staging
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import current_rank
 
 _ARGUMENTS_FILE: Final = "training_args.bin"
@@ -29,7 +29,7 @@ class TrainerSaves(StagedSaves):
         self._trainer = trainer
         args = trainer.args
         # With `enable_jit_checkpoint`, Trainer's own handler saves at a stop signal, so no extra save is needed.
-        handler_saves = getattr(args, "enable_jit_checkpoint", False) and sigterm.awaited_signal(current_rank())
+        handler_saves = getattr(args, "enable_jit_checkpoint", False) and script_handlers.awaited_signal(current_rank())
         # The trials of a hyperparameter search get no extra saves either.
         self.enabled = args.save_strategy != "no" and not handler_saves and trainer.hp_search_backend is None
 

@@ -10,7 +10,7 @@ from typing import Any
 from zrun.integrations.lightning import checkpoints
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.script_saves.extra_saves import is_remote
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import current_rank
 
 
@@ -78,7 +78,7 @@ def _is_about_to_requeue(trainer: Any) -> bool:
     cluster: Any = getattr(trainer.strategy, "cluster_environment", None)
     if not getattr(cluster, "auto_requeue", False):
         return False
-    return bool(sigterm.awaited_signal(current_rank()) == cluster.requeue_signal)
+    return bool(script_handlers.awaited_signal(current_rank()) == cluster.requeue_signal)
 
 
 def _wait_for(plugin: Any) -> None:

@@ -33,7 +33,7 @@ from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
-from zrun.watch.rank.sigterm import handed_over
+from zrun.watch.rank.script_handlers import handed_over
 
 
 class FrameworkCheckpoints:

@@ -85,7 +85,7 @@ class Changes:
         explained = {*reshaped, *self._lazy}
         groups: dict[_Attribute, list[str]] = {}
         for path, entry in self._changed(scan):
-            component, _, saved_as = entry.scope
+            component, _, saved_as = entry.ownership
             # `saved_as` is set if the object loads whatever its state has, as with `self.__dict__.update(state)`. The
             # attribute is then restored if the saved state has that key. Without `values`, assume that it has.
             if saved_as is not None and (values is None or saved_as.strip("_") in saved_keys(component)):
@@ -106,7 +106,8 @@ class Changes:
             if before == entry.fingerprint or self._exemptions.covers(path, entry.owner):
                 continue
             # An int is its own fingerprint. A dataset's epoch number needs no saving, because set_epoch() runs again.
-            if entry.scope.component == "dataset" and type(entry.fingerprint) is int and entry.fingerprint in epochs:
+            is_in_dataset = entry.ownership.component == "dataset"
+            if is_in_dataset and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue
             # A scratch attribute is always overwritten before it is read.
             if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):

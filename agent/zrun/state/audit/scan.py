@@ -1,43 +1,34 @@
 """Fingerprints every attribute of the Session's objects that a checkpoint would not restore.
 
-The work per attribute is bounded, whatever its size, and device memory is never read.
+A *fingerprint* is a small value that changes when the attribute does. Say that `forward` increments `self.calls`, which
+no load method mentions. The fingerprint of `model.calls` then differs between two scans, and changes.py warns of it.
 
-A *fingerprint* is a small value that changes when the attribute does. changes.py compares two scans, and warns of the
-differences. A *component* is one object that the Session was given. An attribute counts as restored if its owner's load
-methods mention its name, which `usage_of` reads from their bytecode.
+The work per attribute is bounded, whatever its size, and device memory is never read.
 """
 
-from argparse import Namespace
 from collections.abc import Mapping
-from dataclasses import is_dataclass
 from functools import cached_property, partial
-from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
-from torch.utils.data import Dataset, IterableDataset, Sampler
+from torch.utils.data import Dataset, Sampler
 from torch.utils.weak import WeakIdKeyDictionary
 
 from zrun.restart.models.module import ModuleIndex, index_module
 from zrun.restart.models.module_state import is_tracked
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.audit.exemptions import declared_transient
-from zrun.state.audit.usage import REFLECTION, code_of, usage_of
+from zrun.state.audit.scan_rules import is_transparent, restored_names, state_attributes
+from zrun.state.audit.usage import REFLECTION
 from zrun.state.components.train_state import TrainState
-from zrun.state.data.object_access import attributes_of, members_of
+from zrun.state.data.object_access import members_of
 from zrun.state.data.sampler_state import has_state_dict, is_plain_data
-from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, is_generator
+from zrun.state.data.walker import FUNCTIONS, Found, Walker, is_generator
 from zrun.watch.objects.digests import is_dense, sampled_digest, version_of
 from zrun.watch.objects.shards import address, is_wrapper
 from zrun.watch.process.own_modules import is_user_module
 
-_MODULE_INTERNALS: Final = frozenset(vars(nn.Module()))
-_OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "step"})
-_LOAD_HOOKS: Final = tuple(
-    f"{prefix}_load_state_dict_{when}_hooks" for prefix in ("", "_optimizer") for when in ("pre", "post")
-)
 _TENSOR_COST: Final = 8
 """What a tensor or a module adds to a scan's `cost`, by which the audit decides how often to scan."""
 _identities: Final = WeakIdKeyDictionary()
@@ -48,10 +39,11 @@ class Ownership(NamedTuple):
     """Where a value belongs. The walk passes it down from holder to content, as `node.context`."""
 
     component: str
+    """The name of the object that the Session was given, such as a model or an optimizer."""
     in_loader: bool = False
     """Whether the object is a part of the loader. Its random generators are then seeded, and need no saving."""
     saved_as: str | None = None
-    """Set inside an object that loads by reflection. The value counts as restored if the saved state has this key."""
+    """Set inside an object that loads with `setattr` or `__dict__`. The value is restored if the save has this key."""
 
 
 class Entry(NamedTuple):
@@ -59,7 +51,7 @@ class Entry(NamedTuple):
 
     fingerprint: Any
     """None for a value that is absent, derived, saved elsewhere or opaque."""
-    scope: Ownership
+    ownership: Ownership
     owner: type
     attribute: str
     tensor: bool = False
@@ -67,7 +59,7 @@ class Entry(NamedTuple):
 
 class _Root(NamedTuple):
     value: Any
-    scope: Ownership
+    ownership: Ownership
     restored: frozenset[str]
     """The attributes that it loads itself."""
 
@@ -75,8 +67,8 @@ class _Root(NamedTuple):
 class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
-    The constructor does all the work. It collects the *roots*, which are the modules, optimizers, further stateful
-    objects and parts of the loader, and walks from them. Each `node` of the walk but a root has a `holder`.
+    The constructor collects the *roots*, which are the modules, optimizers, further stateful objects and parts of the
+    loader, and walks from them. Each `node` of the walk but a root has a `holder`, in which it was found.
 
     `captured` says that a save has just listed the state, so that its index of the modules can be reused.
     """
@@ -89,95 +81,94 @@ class Scan(Walker):
         super().__init__()
         self.entries: dict[str, Entry] = {}
 
-        components = train_state.models | train_state.stateful
-        captured_indexes = train_state.indexes() if captured else {}
-        self.models = {
-            name: captured_indexes.get(name) or index_module(owner)
-            for name, owner in components.items()
-            if isinstance(owner, nn.Module)
-        }
+        self.models = _index_models(train_state, captured=captured)
         self._optimizers = with_nested(train_state.optimizers)
         others = self._optimizers | {
             component: owner for component, owner in train_state.stateful.items() if component not in self.models
         }
         loader_parts = train_state.loader.components() if train_state.loader is not None else {}
         self._sampler = loader_parts.get("sampler")
-
-        modules = [module for model in self.models.values() for module in (model.modules | model.wrappers).values()]
-        # A torch.Generator that is passed to Session is wrapped in an object that holds it as `generator`.
-        generators = [getattr(owner, "generator", None) for owner in others.values()]
-        self._saved_ids = set(map(id, [*modules, *others.values(), *generators]))
+        self._saved_ids = _ids_of(self.models, others)
         """The ids of the objects that a checkpoint saves. A further reference to one of them is not followed."""
 
         self._roots: dict[str, _Root] = {}
-        self._scope = Ownership("")
-        """The scope of the value that is being fingerprinted."""
+        self._ownership = Ownership("")
+        """The ownership of the value that is being fingerprinted."""
         for component, model in self.models.items():
             self._add_model(component, model)
         self._add_other_roots(others, loader_parts)
+        self._walk_roots()
 
-        for node in self.walk((path, root.value) for path, root in self._roots.items()):
-            if node.holder is None:
-                node.context = self._roots[node.path].scope
-            elif node.is_attribute and not isinstance(node.holder.value, partial):
-                # A `partial` is fingerprinted as a whole, so its arguments need no entries of their own.
-                self._add_attribute(node, node.holder)
+    # Collecting the roots
 
     def _add_model(self, component: str, model: ModuleIndex) -> None:
-        """Add a model's modules as roots, and entries for their hooks.
-
-        An *adapter* describes a wrapper or engine of a library. The attributes that such a library manages are skipped.
-        """
+        """Add a model's modules as roots, and entries for their hooks."""
         restored_by_module: dict[str, frozenset[str]] = {}
-        scope = Ownership(component)
+        ownership = Ownership(component)
+        # An adapter describes a library's wrapper or engine. Skip the engine, and the attributes of the library.
         managed_prefixes = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
                 continue
             # A parent's load method may also restore the attributes of its submodules.
-            restored_by_module[name] = restored_by_module.get(name.rpartition(".")[0], frozenset()) | _restored(module)
+            restored_by_parent = restored_by_module.get(name.rpartition(".")[0], frozenset())
+            restored_by_module[name] = restored_by_parent | restored_names(module)
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
             managed = [key for key in attributes if key.startswith(managed_prefixes)] if managed_prefixes else []
             managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
-            self._roots[path] = _Root(module, scope, restored_by_module[name].union(managed))
+            self._roots[path] = _Root(module, ownership, restored_by_module[name].union(managed))
+            self._add_hook_count(path, module, ownership)
 
-            hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
-            user_hooks = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
-            if "forward_hooks" not in declared_transient(module):
-                self.entries[f"{path}.forward_hooks"] = Entry(user_hooks, scope, type(module), "forward_hooks")
-
-        self._add_tensors(model, scope)
+        self._add_tensors(model, ownership)
         self.cost += _TENSOR_COST * len(model.modules)
 
-    def _add_tensors(self, model: ModuleIndex, scope: Ownership) -> None:
+    def _add_hook_count(self, path: str, module: nn.Module, ownership: Ownership) -> None:
+        """Add an entry for the number of the user's forward hooks, since a restart loses those added in training."""
+        attributes = vars(module)
+        hooks = [*attributes["_forward_pre_hooks"].values(), *attributes["_forward_hooks"].values()]
+        user_hooks = sum(is_user_module(getattr(hook, "__module__", None) or "") for hook in hooks)
+        if "forward_hooks" not in declared_transient(module):
+            self.entries[f"{path}.forward_hooks"] = Entry(user_hooks, ownership, type(module), "forward_hooks")
+
+    def _add_tensors(self, model: ModuleIndex, ownership: Ownership) -> None:
         """Add entries for the non-persistent buffers that zrun does not save, and for tensor subclasses."""
-        label = label_of(scope.component)
+        label = label_of(ownership.component)
         for name, (buffers, attribute) in model.non_persistent.items():
             if (buffer := buffers.get(attribute)) is not None and not is_tracked(buffer):
-                self.entries[f"{label}.{name}"] = Entry(_identity(buffer), scope, nn.Module, attribute)
+                self.entries[f"{label}.{name}"] = Entry(_identity(buffer), ownership, nn.Module, attribute)
         for name, tensor in (model.parameters | model.buffers).items():
             # A tensor subclass is saved as its inner tensors. Its metadata is not saved, so a change must be noticed.
             if is_wrapper(tensor):
                 metadata = self.fingerprint(tensor.__tensor_flatten__()[1])
-                self.entries[f"{label}.{name}.metadata"] = Entry(metadata, scope, type(tensor), "metadata")
+                self.entries[f"{label}.{name}.metadata"] = Entry(metadata, ownership, type(tensor), "metadata")
 
     def _add_other_roots(self, others: Mapping[str, Any], loader_parts: Mapping[str, Any]) -> None:
         """Add the optimizers and other stateful objects, and then the loader's parts that are not among them."""
         for component, owner in others.items():
-            scope = Ownership(component, in_loader=any(owner is source for source in loader_parts.values()))
-            self._roots[label_of(component)] = _Root(owner, scope, _restored(owner))
+            ownership = Ownership(component, in_loader=any(owner is source for source in loader_parts.values()))
+            self._roots[label_of(component)] = _Root(owner, ownership, restored_names(owner))
         for name, owner in loader_parts.items():
             if id(owner) not in self._saved_ids:
                 # Of these parts, only the sampler counts as restored by its own load methods.
-                restored = _restored(owner) if name == "sampler" else frozenset()
+                restored = restored_names(owner) if name == "sampler" else frozenset()
                 self._roots[name] = _Root(owner, Ownership(name, in_loader=True), restored)
+
+    # Walking from the roots
+
+    def _walk_roots(self) -> None:
+        for node in self.walk((path, root.value) for path, root in self._roots.items()):
+            if node.holder is None:
+                node.context = self._roots[node.path].ownership
+            elif node.is_attribute and not isinstance(node.holder.value, partial):
+                # A `partial` is fingerprinted as a whole, so its arguments need no entries of their own.
+                self._add_attribute(node, node.holder)
 
     def _add_attribute(self, node: Found, holder: Found) -> None:
         # A load method that uses `setattr` or `__dict__` may restore attributes that it does not mention.
         if not REFLECTION.isdisjoint(self._restored_by(holder)):
             node.context = node.context._replace(saved_as=node.key)
-        self._scope = node.context
+        self._ownership = node.context
         is_tensor = isinstance(node.value, torch.Tensor)
         fingerprint = self.fingerprint(node.value, node.budget)
         self.entries[node.path] = Entry(fingerprint, node.context, type(holder.value), node.key, is_tensor)
@@ -187,11 +178,12 @@ class Scan(Walker):
         if node.holder is None:
             return self._roots[node.path].restored
         is_inner_sampler = node.context.component == "sampler" and isinstance(node.value, Sampler)
-        return _restored(node.value) if is_inner_sampler else frozenset()
+        return restored_names(node.value) if is_inner_sampler else frozenset()
 
     # Overrides of Walker: what to follow in a container and in an object. None means nothing.
 
     def items(self, node: Found) -> list[tuple[Any, Any]] | None:
+        # A root is examined only by its attributes, even if it is a container.
         return None if node.holder is None else super().items(node)
 
     def members(self, node: Found) -> Mapping[str, Any] | None:
@@ -199,11 +191,11 @@ class Scan(Walker):
         is_root = node.holder is None
         if isinstance(owner, partial):
             return members_of(owner)
-        is_entered = is_root or (node.budget and id(owner) not in self._saved_ids and _is_transparent(owner))
+        is_entered = is_root or (node.budget and id(owner) not in self._saved_ids and is_transparent(owner))
         if not is_entered:
             return None
 
-        attributes = _attributes(owner, in_loader=node.context.in_loader)
+        attributes = state_attributes(owner, in_loader=node.context.in_loader)
         names = sorted(attributes.keys() - self._restored_by(node))
         is_sampler = node.context.component == "sampler" and (owner is self._sampler or isinstance(owner, Sampler))
         # zrun itself saves the plain attributes of a sampler that has no state_dict().
@@ -224,9 +216,11 @@ class Scan(Walker):
     # Overrides of Walker: fingerprints. None is for a value whose changes do not matter or cannot be seen.
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
-        if _is_transparent(value) and not isinstance(value, partial):
+        if is_transparent(value) and not isinstance(value, partial):
             return type(value)  # its attributes get entries of their own
-        is_unsaved_generator = is_generator(value) and not self._scope.in_loader and id(value) not in self._saved_ids
+        is_unsaved_generator = (
+            is_generator(value) and not self._ownership.in_loader and id(value) not in self._saved_ids
+        )
         if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
             return super().of_object(value, budget, nesting)
         return None
@@ -235,7 +229,7 @@ class Scan(Walker):
         self.cost += _TENSOR_COST
         if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
             return None  # a view of a gathered parameter that has been freed
-        if tensor.grad_fn is not None or (not self._scope.in_loader and _storage(tensor) in self._saved_storages):
+        if tensor.grad_fn is not None or (not self._ownership.in_loader and _storage(tensor) in self._saved_storages):
             return None  # computed anew by each step, or a view of a tensor that is saved
         if is_dense(tensor) and tensor.is_cpu:
             # A sample misses a sparse update of a large tensor; the version counter sees it.
@@ -262,51 +256,22 @@ def label_of(component: str) -> str:
     return component.removeprefix("extra:").replace("/inner:", ".")
 
 
-def _restored(owner: Any) -> frozenset[str]:
-    """The names that the object's load methods and load hooks use."""
-    attributes = getattr(owner, "__dict__", {})
-    restored = usage_of(type(owner)).restored
-    for hooks in filter(None, map(attributes.get, _LOAD_HOOKS)):
-        restored = restored.union(*(code.co_names for hook in hooks.values() for code in code_of(hook)))
-    return restored
-
-
-def _attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
-    """Return the attributes that may be training state, without those that a library manages or that are caches."""
-    usage = usage_of(type(owner))
-    attributes: dict[str, Any] = {}
-    # Class attributes can hold state too. Those with `__get__` are methods and properties.
-    for base in reversed(usage.user_classes):
-        attributes |= {name: value for name, value in vars(base).items() if not hasattr(type(value), "__get__")}
-    attributes |= attributes_of(owner)
-
-    names = attributes.keys() - (_MODULE_INTERNALS if isinstance(owner, nn.Module) else ())
-    if isinstance(owner, Optimizer):
-        names -= _OPTIMIZER_INTERNALS
-    elif in_loader:
-        names -= usage.read_caches  # assigned while reading, such as open files
-    else:
-        names -= usage.outputs  # assigned by forward() and never read, such as attention maps
-    names -= declared_transient(owner)  # listed by the user in `zrun_transient`
-
-    # A private name counts only if the user's methods mention it, and a dict only in an object of the user's class.
+def _index_models(train_state: TrainState, *, captured: bool) -> dict[str, ModuleIndex]:
+    """List the submodules and tensors of each component that is an nn.Module."""
+    components = train_state.models | train_state.stateful
+    captured_indexes = train_state.indexes() if captured else {}
     return {
-        name: attributes[name]
-        for name in names
-        if (not name.startswith("_") or name in usage.mentioned)
-        and "cache" not in name
-        and (usage.user_classes or not isinstance(attributes[name], dict))
+        name: captured_indexes.get(name) or index_module(owner)
+        for name, owner in components.items()
+        if isinstance(owner, nn.Module)
     }
 
 
-def _is_transparent(value: Any) -> bool:
-    """Whether to look inside: the user's objects, settings, datasets and transforms, but no loggers or files."""
-    if isinstance(value, (Optimizer, IterableDataset, *CONTAINERS, *FUNCTIONS)):
-        return False
-    if type(value).__module__.startswith("zrun."):
-        return False
-    known = isinstance(value, (Dataset, Sampler, Namespace, SimpleNamespace))
-    return known or callable(value) or is_dataclass(value) or bool(usage_of(type(value)).user_classes)
+def _ids_of(models: Mapping[str, ModuleIndex], others: Mapping[str, Any]) -> set[int]:
+    modules = [module for model in models.values() for module in (model.modules | model.wrappers).values()]
+    # A torch.Generator that is passed to Session is wrapped in an object that holds it as `generator`.
+    generators = [getattr(owner, "generator", None) for owner in others.values()]
+    return set(map(id, [*modules, *others.values(), *generators]))
 
 
 def _identity(tensor: torch.Tensor) -> tuple[object, int]:

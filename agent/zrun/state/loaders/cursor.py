@@ -17,12 +17,12 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.strings.formatting import format_duration
 from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
-from zrun.state.loaders import dispatch
+from zrun.state.loaders import dispatch, loader_seek
 from zrun.state.loaders.first_batches import COMPARED_BATCHES, FirstBatches
 from zrun.state.loaders.loader_cursor import LoaderCursor
+from zrun.state.loaders.loader_seek import Reading
 from zrun.state.loaders.loader_workers import base_of
 from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
-from zrun.state.loaders.seek_check import Reading
 from zrun.state.loaders.sources import is_stream
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
@@ -171,7 +171,7 @@ class Cursor:
 
         outcomes = []
         if unread:
-            outcomes = [cursor.seek(saved, unread, reading) for cursor, saved in cursors_with_state]
+            outcomes = [loader_seek.seek(cursor, saved, unread, reading) for cursor, saved in cursors_with_state]
         self._agree_on_outcome(outcomes)
 
         # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
@@ -204,7 +204,7 @@ class Cursor:
                 cursor.undo()
             reset()
         for cursor, saved in pairs:
-            cursor.rewind(saved, reading, reset)
+            loader_seek.rewind(cursor, saved, reading, reset)
 
     def _report(self, unread: int, *, is_kept: bool) -> None:
         rank = self._rank

@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader
 
 from zrun.restart.verify.results import Risk
 from zrun.state.data import loader_parts
-from zrun.state.loaders.pool import SkipPlan, clock
-from zrun.state.loaders.pool_marks import pack_mark, unpack_mark
+from zrun.state.loaders.pool import clock
+from zrun.state.loaders.pool_marks import SkipPlan, pack_mark, unpack_mark
 from zrun.state.loaders.saved_workers import basic_state, is_running, marks_fit, restore_workers, state_between_passes
 from zrun.state.loaders.worker_pools import get_follower
 from zrun.watch.rank.context import current_rank

@@ -1,24 +1,11 @@
 """Keeps the recent states of the random generators in a *pool*, the worker processes of one DataLoader iterator.
 
-A *pass* is one iteration over the loader. Only a pool of persistent workers makes several.
-
-Workers report their generators with each batch (worker_reports.py). torch gives batch n of a pass to worker
-n % num_workers, and each worker answers in order. So the state of the workers before any recent batch is known, however
-far they have read ahead. To continue there, a new pass skips the earlier indices, starts with the right worker, and
-first sends each worker its state.
+Workers report their generators with each batch (worker_reports.py). In a *pass*, or iteration over the loader, torch
+gives batch n to worker n % num_workers, and each worker answers in order. So the state of the workers before any recent
+batch is known, however far they have read ahead.
 
 For example, to continue at batch 10 with 4 workers, workers 0 to 3 get their states from after batches 8, 9, 6 and 7,
-and worker 2 goes first. Such a set of states is a *mark*. A *request* is the indices of one batch.
-
-A stream cannot skip by index. Its workers report their copy's state_dict() on request, which new workers can load.
-
-These private attributes of torch's iterator are used:
-
-    _index_queues              each worker's queue of requests
-    _worker_queue_idx_cycle    yields the worker that gets the next request
-    _workers_status            whether each worker still has data
-    _send_idx                  the number of the next request in this pass
-    _task_info                 the outstanding requests, in a new dict for each pass
+and worker 2 goes first. Such a set of states is a *mark*.
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -26,14 +13,14 @@ These private attributes of torch's iterator are used:
 import itertools
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from torch.utils.data import IterableDataset
 
 from zrun.restart.verify.results import Risk
 from zrun.state.data.worker_generators import States
 from zrun.state.loaders import worker_reports
-from zrun.state.loaders.pool_marks import PoolMark
+from zrun.state.loaders.pool_marks import NextPass, PoolMark
 from zrun.state.loaders.worker_reports import Report, Restore
 from zrun.state.marks.in_worker import SeekingInit, TakeState
 from zrun.state.marks.stream_state import TakenState
@@ -45,25 +32,6 @@ _BEFORE_FIRST_BATCH: Final = -1
 
 clock = itertools.count()
 """A counter that orders the starts of passes, and also gives each pool a unique address."""
-
-
-class SkipPlan(NamedTuple):
-    """If a pass starts at this position, its workers start from this mark."""
-
-    position: int
-    mark: PoolMark
-
-
-@dataclass
-class NextPass:
-    """What a resume asks of a loader's next pass."""
-
-    plan: SkipPlan | None = None
-    only_starts_workers: bool = False
-    seed: int | None = None
-    """Replaces torch's base seed for new workers."""
-    stream_parts: list[dict[str, Any]] | None = None
-    """The saved states from which new workers continue their streams, in the order of their turns."""
 
 
 @dataclass(eq=False)
@@ -81,6 +49,7 @@ class Followed:
     seeded: bool = False
     """Each batch is seeded by its indices, so it does not matter which worker loads it."""
     next_pass: NextPass = field(default_factory=NextPass)
+    """What a resume asks of the next pass. Its `plan` has a position, and the mark that belongs to it."""
     busy_s: list[float] = field(default_factory=list)
     """How long each worker has worked on the pass that has reported last."""
     changed_counters: set[str] = field(default_factory=set)
@@ -130,18 +99,22 @@ class Pool:
 
     Reports arrive in `_inbox`, possibly in the thread that pins memory. Everything else happens in the reading thread.
 
-    For each request, the hooks call `before_request`, then `skipped` if a resume leaves batches out, and `requested`.
+    A *request* is the indices of one batch, which torch numbers and puts into one of the workers' `_index_queues`.
+    For each, the hooks call `before_request`, then `skipped` if a resume leaves batches out, and `requested`.
     """
 
     def __init__(self, followed: Followed, loader: Any) -> None:
         self.followed = followed
         self.size: int = loader.num_workers
-        self.stream = isinstance(loader.dataset, IterableDataset)
         self.seed = 0
         """torch's base seed for these workers."""
         self.failed = False
         """The workers' states cannot be restored, so the pool gives no marks."""
         self.current: PoolPass | None = None
+        """The latest pass. Only persistent workers make several."""
+
+        # A stream cannot skip by index. Its workers report their copy's state_dict(), which new workers can load.
+        self.stream = isinstance(loader.dataset, IterableDataset)
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
         self.seeking: SeekingInit | None = None
@@ -165,7 +138,7 @@ class Pool:
         self._restored: PoolMark | None = None
         """The workers were told to return to this mark, and will report at the start of the next pass."""
         self._tasks: object = None
-        """torch's `_task_info` of the current pass. Another object there shows that a new pass has begun."""
+        """torch's `_task_info`, a dict that it creates for each pass. Another object there shows a new pass."""
 
     # Requests
 
@@ -176,19 +149,22 @@ class Pool:
             self._begin_pass(iterator)
 
     def _begin_pass(self, iterator: Any) -> None:
-        # torch has waited until all workers had answered everything from the previous pass.
+        # Persistent workers carry their states over. `_latest` is final, because torch has waited until they had
+        # answered everything from the previous pass.
         origin = None if self.current is None else self.mark(self._latest)
         # Each worker's history covers what it has read ahead, the last received batches, and the state before those.
         self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
         self._tasks = iterator._task_info
         self._unanswered.clear()
         self.stream_states.clear()
+        self._restored = None
 
         if self.seeking is not None:
             # The workers of a resumed stream take their turns in the saved order.
             iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
             self.seeking = None
-        self._restored = None
+
+        # A resume restores the workers in the epoch's first pass: here if it starts at batch 0, and else in `skipped`.
         if self.followed.first_pass is None and not self.followed.next_pass.only_starts_workers:
             self.followed.first_pass = self.current
             self._follow_plan(iterator, self.current)
@@ -198,7 +174,7 @@ class Pool:
         request = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
         self._probe = [request]
         if not self.stream:
-            self._unanswered[iterator._send_idx] = request
+            self._unanswered[iterator._send_idx] = request  # `_send_idx` is the number that the request will get
 
     # Reports
 
@@ -216,26 +192,29 @@ class Pool:
             # Only an answer with a batch has a number. The other kind acknowledges the start of a new pass.
             if isinstance(report.number, int):
                 self._unanswered.pop(report.number, None)
-                self._collect_dataset_facts(self.current, report)
-                if report.initial is not None:
-                    self.current.add(report.worker, _BEFORE_FIRST_BATCH, report.initial)
-                self.current.add(report.worker, self.current.skipped + report.number, states)
-
+                self._record_batch(self.current, report, states)
             if report.problem and not self.failed:
-                self.failed = True
-                current_rank().report_risk(
-                    Risk.INEXACT_RESUME,
-                    f"the random numbers of the workers that load {self.followed.name} cannot be restored "
-                    f"({report.problem})",
-                    "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
-                )
+                self._give_up(report.problem)
 
-    def _collect_dataset_facts(self, current: PoolPass, report: Report) -> None:
+    def _record_batch(self, current: PoolPass, report: Report, states: States) -> None:
+        """Record what a worker has sent along with a batch, and the `states` that it had after loading it."""
         current.busy_s[report.worker] += report.busy_s
         self.followed.busy_s = current.busy_s
         self.followed.changed_counters.update(report.changed_counters)
         if report.stream_state is not None:
             self.stream_states[report.number] = report.stream_state
+
+        if report.initial is not None:
+            current.add(report.worker, _BEFORE_FIRST_BATCH, report.initial)
+        current.add(report.worker, current.skipped + report.number, states)
+
+    def _give_up(self, problem: str) -> None:
+        self.failed = True
+        current_rank().report_risk(
+            Risk.INEXACT_RESUME,
+            f"the random numbers of the workers that load {self.followed.name} cannot be restored ({problem})",
+            "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
+        )
 
     def request_stream_states(self, iterator: Any) -> None:
         """Have each worker take the state of its stream before the next batch that is requested of it."""

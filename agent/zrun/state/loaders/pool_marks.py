@@ -6,7 +6,7 @@ A *pool* is the set of workers of one iterator, and a *request* is the indices o
 import ctypes
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -35,6 +35,25 @@ class PoolMark:
     """
     pending: list[list[Any]]
     """For each worker, the requests that it had yet to load when it reported its states."""
+
+
+class SkipPlan(NamedTuple):
+    """If a pass starts at this position, its workers start from this mark."""
+
+    position: int
+    mark: PoolMark
+
+
+@dataclass
+class NextPass:
+    """What a resume asks of the next pass, or iteration, over a loader."""
+
+    plan: SkipPlan | None = None
+    only_starts_workers: bool = False
+    seed: int | None = None
+    """Replaces torch's base seed for new workers."""
+    stream_parts: list[dict[str, Any]] | None = None
+    """The saved states from which new workers continue their streams, in the order of their turns."""
 
 
 def pack_mark(mark: PoolMark | None, drawn: set[str]) -> dict[str, Any] | None:

@@ -1,4 +1,4 @@
-"""Shows how far a resume has come with the batches that it reads again."""
+"""Shows how far a resume has come with the batches that it reads again, and estimates that time in advance."""
 
 import time
 from collections.abc import Iterator
@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from zrun.core.strings.formatting import format_duration
+from zrun.state.loaders.pool import Followed
 from zrun.watch.rank.context import current_rank
 
 _FIRST_LINE_S: Final = 3.0
@@ -53,3 +54,28 @@ def rereading() -> Iterator[None]:
         yield
     finally:
         rank.rereading = False
+
+
+class RereadTimer:
+    """Estimates how long reading a pass again would take: as long as the rank's reads, or its busiest worker's.
+
+    `earlier_s` is that time for the batches before the mark at which the pass has started.
+    """
+
+    def __init__(self, earlier_s: float, workers: int, followed: Followed | None) -> None:
+        self._earlier_s = earlier_s
+        self._workers = workers
+        self._followed = followed
+        self._last_read_at = 0.0
+        self._waited_s = 0.0
+
+    def add_read(self, began_at: float, now: float) -> float:
+        """Count a read that has just ended, and return the new estimate."""
+        busy_s = self._followed.busy_s if self._followed is not None else None
+        # Workers that do not report may have been busy all along, so all the time since the last read counts.
+        if self._workers and not busy_s:
+            began_at = self._last_read_at or began_at
+        self._last_read_at = now
+        self._waited_s += now - began_at
+        longest_s: float = max([self._waited_s, *(busy_s or ())])
+        return self._earlier_s + longest_s

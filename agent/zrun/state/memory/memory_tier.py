@@ -33,11 +33,12 @@ from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.frozen import FrozenTensors
 from zrun.state.memory.base_model_wait import BaseModelWait
 from zrun.state.memory.cadence import MemoryCadence, Occasion
-from zrun.state.memory.exchange import Readiness, SnapshotExchange, Spending
+from zrun.state.memory.exchange import SnapshotExchange
 from zrun.state.memory.fault_hold import FaultHold
 from zrun.state.memory.measurements import Measurements, SlotState
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.memory.preparation import SlotPreparation
+from zrun.state.memory.readings import Readiness, Spending
 from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin

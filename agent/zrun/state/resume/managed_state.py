@@ -49,7 +49,7 @@ from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard, summarize
-from zrun.watch.rank import consensus, sigterm
+from zrun.watch.rank import consensus, script_handlers
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.parallelism import strategy_of
 from zrun.watch.steps.framework import framework_steps_of
@@ -336,7 +336,7 @@ class ManagedTraining(Saver):
         if make_adapter is not None:
             self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
             self._training.add_saver(self._extra_saver)
-        sigterm.hold_handler(self._context)  # the first read may take long
+        script_handlers.hold_handler(self._context)  # the first read may take long
 
     def from_rank_zero(self, value: Any) -> Any:
         """Share a restored JSON value that only rank 0 has saved. Collective."""

@@ -29,7 +29,7 @@ from zrun.state.saves import stages
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.saves.saving import CheckpointManager, NoCheckpoints
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.sigterm import handed_over
+from zrun.watch.rank.script_handlers import handed_over
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
 

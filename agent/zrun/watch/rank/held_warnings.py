@@ -6,7 +6,7 @@ both the rank and its agent get it. The agent then requests a stop. Two things c
 - The agent passes the signal on, so the handler would run twice. The rank therefore sets the flag WARNED in its
   heartbeat block, which tells the agent not to.
 - If zrun saves for the script, the handler could end the script before that save. The signal is therefore *held*, which
-  means kept from the handler, and sigterm.py sends it again after the save.
+  means kept from the handler, and script_handlers.py sends it again after the save.
 
 If no stop follows, the signal was meant for the rank alone. It is then *released* to the handler.
 """

@@ -19,7 +19,7 @@ from typing import Final
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind
 from zrun.core.ipc.heartbeat_writer import StopRequest
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 
 _POLL_S: Final = 0.02
@@ -79,7 +79,7 @@ class StopHandler:
     def on_step_start(self, step: int) -> None:
         """Acknowledge a request for this step or a later one. Call after publishing `step` in the heartbeat."""
         # Hold back the script's own signal handlers, so that zrun can save before they run. See `leave`.
-        sigterm.hold_handler(self._rank)
+        script_handlers.hold_handler(self._rank)
         request = self._rank.stop_request()
         if request is not None and step <= request.step:
             self._acknowledge(request)
@@ -113,7 +113,7 @@ class StopHandler:
 
     def script_handles_stop(self) -> bool:
         """Return whether the script has a handler for the signal that caused the requested stop."""
-        return bool(sigterm.awaited_signal(self._rank))
+        return bool(script_handlers.awaited_signal(self._rank))
 
     def report_stop(self, step: int, *, saved: bool) -> None:
         """Tell the agent that this rank stops after `step`."""
@@ -132,7 +132,7 @@ class StopHandler:
         if not has_handler:
             self._rank.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)
-        sigterm.hand_over(self._rank)
+        script_handlers.hand_over(self._rank)
 
     def _read_again(self) -> StopRequest | None:
         """Read the request again, because the control block appears empty while the agent writes it."""

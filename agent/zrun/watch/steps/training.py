@@ -37,7 +37,7 @@ from typing import Any, Final
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.field_effects import Script
 from zrun.core.ipc.heartbeat import AFTER_TRAINING, Flag, Phase, StopKind
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.steps.protection import ProtectionReporter
@@ -259,7 +259,7 @@ class Training:
                 with saver.guard:
                     saver.snapshot(last=last)
         # After a hand-over, the script's own signal handler is in charge of ending the rank.
-        if self.has_stopped or sigterm.handed_over(self.rank):
+        if self.has_stopped or script_handlers.handed_over(self.rank):
             return
 
         request = StopKind.NONE if last else self.pending_request()

@@ -20,7 +20,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.sigterm import end_ordered
+from zrun.watch.rank.script_handlers import end_ordered
 from zrun.worker.command.signal_handlers import handling_signals
 
 _POLL_S: Final = 0.05

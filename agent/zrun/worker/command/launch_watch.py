@@ -22,7 +22,8 @@ from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.sigterm import EndedByAgent, end_ordered
+from zrun.watch.rank.script_handlers import end_ordered
+from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.worker.command.description import trains_itself
 from zrun.worker.command.signal_handlers import handling_signals
 

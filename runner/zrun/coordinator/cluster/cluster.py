@@ -23,8 +23,9 @@ from zrun.coordinator.jobs.write_queue import WriteQueue
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.nodes import eligibility
 from zrun.coordinator.nodes.checks import NodeChecks
+from zrun.coordinator.nodes.event_summary import Assignment
 from zrun.coordinator.nodes.orders import Link, PeerKeys
-from zrun.coordinator.nodes.reports import Assignment, derive_events
+from zrun.coordinator.nodes.reports import derive_events
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import NodeGone, NodeHeard, Waits
 from zrun.decisions.job.membership.nodes import DEAD

@@ -25,7 +25,7 @@ from zrun.coordinator.jobs.timing import TimingStore, WatchdogState
 from zrun.coordinator.jobs.views import JobViews
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
-from zrun.coordinator.nodes.reports import EventSummary
+from zrun.coordinator.nodes.event_summary import EventSummary
 from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ids import JobId

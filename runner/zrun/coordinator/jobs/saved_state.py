@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from zrun.coordinator.nodes.reports import EventSummary
+from zrun.coordinator.nodes.event_summary import EventSummary
 from zrun.decisions.events import Submitted
 from zrun.decisions.job.state import Job
 

@@ -12,7 +12,8 @@ from typing import Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.nodes.reports import Assignment, derive_events
+from zrun.coordinator.nodes.event_summary import Assignment
+from zrun.coordinator.nodes.reports import derive_events
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.job.state import AttemptRecord

@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 
 from zrun.core.diagnosis.gpu_memory import Filler
 from zrun.core.diagnosis.growth import Resource, advise_on
-from zrun.decisions.advice.evidence import Cause, Evidence, Sign, When, gather
+from zrun.decisions.advice.evidence import gather
+from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.job.state import Incident, Job
 
 

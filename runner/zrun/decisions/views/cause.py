@@ -13,7 +13,9 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.states import DIFFERENT_PATHS, FaultClass
 from zrun.core.strings.formatting import format_list, format_ranks, format_ranks_with
-from zrun.decisions.advice.evidence import Cause, Evidence, Sign, When, gather, has_timed_out
+from zrun.decisions.advice.evidence import gather
+from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
+from zrun.decisions.advice.waits import has_timed_out
 from zrun.decisions.events import Suspected
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, weigh

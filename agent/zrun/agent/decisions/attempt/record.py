@@ -286,7 +286,7 @@ class AttemptRecord:
         """Note that the script runs an external command, which might kill a member of group `number` on purpose."""
         for group in self.groups:
             if group.number == number:
-                group.record_command(unix)
+                group.commands.record(unix)
 
     def member_exited(self, event: RankExited, now: float) -> None:
         child = self.child(event.pid)

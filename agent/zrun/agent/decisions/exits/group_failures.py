@@ -59,7 +59,7 @@ def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
     # A death by signal sorts before any exception, because the peers' exceptions usually follow from it.
     first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
     # If the script has ended some ranks itself, the others' errors about a lost peer are to be expected.
-    if first is None or (group.sent_signals and weigh(first) is Weight.ECHO):
+    if first is None or (group.signals.ending and weigh(first) is Weight.ECHO):
         return
     outcome = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
     state.record.warn(f"rank {first.rank} {outcome}, and the script that had started it went on")

@@ -8,7 +8,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.restart.fixed_size import SizeTerms, has_fixed_size
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.watch.rank import sigterm
+from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import StepSource, training_of
 
@@ -53,7 +53,7 @@ def announce(
     # zrun may find only at the stop that it cannot save a captured loop.
     is_captured = rank.settings.capture_loop and training_of(rank).source is StepSource.OPTIMIZERS
     zrun_can_save = obeys_requests and not is_captured
-    if zrun_can_save or sigterm.scripts_handler(signal.SIGTERM):
+    if zrun_can_save or script_handlers.scripts_handler(signal.SIGTERM):
         next_s = 0.0
 
     place = str(path if "://" in str(path) else Path(path).absolute())

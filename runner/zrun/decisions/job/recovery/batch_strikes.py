@@ -8,7 +8,7 @@ from zrun.core.batches.batch_id import any_batch_at, names_content
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
-from zrun.decisions.advice.evidence import find_gpu_steps
+from zrun.decisions.advice.full_gpu import find_gpu_steps
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, weigh
