@@ -1,11 +1,12 @@
 """Follows each pass over a DataLoader, so that a resume can continue it in the middle.
 
-A LoopPass (loop_pass.py) records one pass, and its `reader` counts the batches. After a restart, that reader returns to
-the saved batch. The pass then *serves* stand-ins for the batches that had been read, so that wrappers such as
-`enumerate` count them too, while the loop skips its body.
+A *pass* lasts from `iter(loader)` to the last batch. Its LoopPass has a `reader`, which counts the batches.
 
-A `Guard` is a context manager that catches the errors of zrun's own code, so that they do not reach the script. A
-RefusalError says that the loop cannot be resumed exactly.
+Say that `for index, batch in enumerate(loader)` was saved after 40 batches. After a restart, `restore` moves a new
+iterator, the *successor*, to that place. But `enumerate` still holds the script's iterator, and is at 0. So that
+iterator first returns 40 *stand-in* batches, for which the loop skips its body, and then the successor's batches.
+
+A RefusalError says that the loop cannot be resumed exactly.
 """
 
 # ruff: noqa: SLF001 - torch's loader has no public names for its iterators
@@ -50,10 +51,7 @@ def pass_of(iterator: Any) -> LoopPass | None:
 
 
 class Passes:
-    """Gives each new iterator of a DataLoader a LoopPass, and leads the iterator's reads through that.
-
-    While it restores a pass, its hooks stand aside, because the reads are then its own.
-    """
+    """Gives each new iterator of a DataLoader a LoopPass, and leads the iterator's reads through that."""
 
     def __init__(self, rank: RankContext) -> None:
         self.is_on = True
@@ -70,6 +68,7 @@ class Passes:
         self._count = 0
         """How many passes have begun. It provides the keys of `_live_passes`."""
         self._is_restoring = False
+        """While a restore itself iterates over a loader, the hooks only call the original functions."""
         self._others = OtherLoaders()
         """Saves the persistent workers of loaders that are not being read, such as the one for validation."""
         self._thread = threading.main_thread().ident
@@ -86,6 +85,7 @@ class Passes:
     def _begin(self, original: Callable[[Any], Any], loader: Any) -> Any:
         """Wrap `iter(loader)`, and attach a new LoopPass to the iterator."""
         loop_pass = None
+        # Steps are counted from the optimizers only if no framework or Session reports them.
         is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
             with self._guard:
@@ -103,7 +103,7 @@ class Passes:
         return iterator
 
     def _read(self, original: Callable[[Any], Any], iterator: Any) -> Any:
-        """Wrap `next(iterator)`: serve a kept batch during a resume, or else read through the pass's reader."""
+        """Wrap `next(iterator)`: return a stand-in during a resume, or else read through the pass's reader."""
         loop_pass = None if self._is_restoring else pass_of(iterator)
         if loop_pass is None:
             return original(iterator)
@@ -118,7 +118,7 @@ class Passes:
 
         # After a resume, the script may still hold its own iterator, while the `successor` has the saved position.
         source = iterator if loop_pass.successor is None else loop_pass.successor
-        if loop_pass.reader is None or not self.is_on:
+        if loop_pass.reader is None or not self.is_on:  # a pass that has ended has no reader
             return original(source)
 
         self._note_read(loop_pass)
@@ -126,9 +126,9 @@ class Passes:
             batch = loop_pass.reader.read(lambda: original(source))
         except StopIteration:
             loop_pass.reader = None
-            loop_pass.loader = None  # with persistent workers, it refers to the iterator
+            loop_pass.loader = None  # with persistent workers, the loader would close a reference cycle
             raise
-        # After the first batch, note the loader's settings that must not change during the pass.
+        # The *premises* are the loader's settings that must not change during the pass. `state_of` checks them.
         if loop_pass.premises is None:
             with self._guard:
                 loop_pass.premises = premises_of(loop_pass.loader)
@@ -198,15 +198,16 @@ class Passes:
             self._is_restoring = False
 
     def restore(self, number: int, state: Mapping[str, Any], iterator: Any, loader: Any, *, serves: bool) -> Any:
-        """Continue the saved pass `number`, and return an iterator that reads from it.
+        """Continue a pass from its `state`, and return an iterator that reads from it.
 
-        That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it first serves stand-ins
-        for the batches that had been read.
+        That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it returns stand-ins until
+        `end_serving`. `number` is the index of this pass among the saved ones.
         """
         # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
-        # `iter(loader)` is about to run again, and must find the stream's counters as it did the first time.
+        # An IterableDataset may count its passes, as with `self.epoch += 1`, and shuffle by that count. `iter(loader)`
+        # is about to run again, so set such counters back to what they were before the saved pass.
         rewind(loader, state.get("counters", []))
 
         reader = PassReader(self._guard, loader)

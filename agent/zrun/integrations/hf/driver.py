@@ -80,14 +80,20 @@ class ManagedLoop:
         self._load_patches = Patches(patches.feature, patches.module)
         """The hooks on Trainer's functions for loading, until the training begins."""
         self._read_patches = Patches(patches.feature, patches.module)
+        """The hook on a subclass's `get_batch_samples`, until `close`."""
 
         # What is saved with the model
         self._loop_state = loop_state.LoopState(trainer)
         self._attributes = TrainerAttributes(trainer, managed)
-        """The attributes of the trainer, its callbacks and its collator, such as a callback's counter."""
+        """The attributes of the trainer, its callbacks and its collator, such as a callback's counter.
+
+        A resume runs `on_train_begin` and `on_epoch_begin` again, which may reset that counter. So the attributes are
+        restored repeatedly until the loop is back at the saved batch. After the `final` call, `restore` does nothing.
+        """
         self.resize = TrainerResize(trainer, self._load_patches)
         """Converts a saved position if the global batch has changed."""
         self.position = TrainerPosition(trainer, self.resize, EpochReader(managed.guard, loader=None))
+        """The current epoch and batch. `restore` replaces its empty reader with one for Trainer's loader."""
         self._batches_before_step = 0
         """How many batches of this epoch had been read before the current step."""
 
@@ -96,6 +102,7 @@ class ManagedLoop:
         """The step and the position of zrun's state, if this call resumes from that."""
         self._stub = StubCheckpoint(trainer, patches.module)
         self._seek = BatchSeek(trainer, self.position, self.resize.resizer, Patches(patches.feature, patches.module))
+        """Returns the loader to the saved batch. Its `patches` last until the first step's batches have been read."""
         self._evaluates_first = False
         """The script has set `eval_on_start`, which is turned off while a resume begins."""
 
@@ -112,7 +119,7 @@ class ManagedLoop:
             return None
 
         self._saved = saved
-        self.position.earlier_s = saved.position.get("seconds", 0.0)
+        self.position.earlier_s = saved.position.get("seconds", 0.0)  # the training time before this attempt
         with self.managed.restoring():
             self.resize.resizer.load(saved.position.get("samples"), saved.step)
             self._stub.create()
@@ -127,8 +134,10 @@ class ManagedLoop:
             with self.managed.guard:
                 self.resize.plan(plan, loader)
             return False
+
         with self.managed.restoring():
             self.resize.plan(plan, loader)
+            # Trainer derives its epoch and batch from a step number, so the stub had to wait for the epoch's length.
             self._stub.write(self.position.stub_step_for(self._saved), plan.max_steps)
         return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt(plan).max_steps)
 
@@ -146,17 +155,20 @@ class ManagedLoop:
         self._end_loading()
         loaded_step = trainer.state.global_step
         self.resize.end_loading()
+
         # If a subclass plans or resumes its steps unlike Trainer, this check steps aside, or raises during a resume.
         if not self._deviations.check_beginning(
             self.position.plan, restores_state=self._saved is not None, expected_step=self._stub.step
         ):
             return
+
         with managed.guard:
             self._derive_position(loaded_step)
             self.position.reader = self._create_reader()
 
-        # The adapter has Trainer write a checkpoint on request. `start` loads the state into the parts of `_collect`.
+        # On a request for a save, this adapter has Trainer write a checkpoint of its own too.
         make_adapter = None if self._has_callback else partial(TrainerSaves, trainer)
+        # This loads the saved state, if any, into the model, the optimizer and the other parts that `_collect` returns.
         managed.start(self._collect, trainer.state.global_step, make_adapter)
         if self._saved is None:
             with managed.guard:
@@ -200,6 +212,7 @@ class ManagedLoop:
         self.resize.begin()
         step = self.trainer.state.global_step
         if self.managed.active and step:
+            # `framework_saves` may have recorded the loader's state when Trainer wrote that checkpoint.
             kept_position = checkpoint_positions.load(self.managed, step, is_resized=self.resize.resizer.is_resized)
             self._seek.prepare_from_checkpoint(kept_position)
 
@@ -234,11 +247,14 @@ class ManagedLoop:
         self.position.epoch += 1
         self.position.step_before_epoch = self.trainer.state.global_step
         self.resize.resizer.begin_epoch(self.position.epoch)
-        if self.position.has_entered_epoch:  # this is not the call's first epoch
+
+        if self.position.has_entered_epoch:
+            # An epoch of this call has just ended.
             self.position.batches_to_skip = 0
             self.position.reader.end_epoch()
             self._safe_point()
-        elif not self.position.batches_to_skip:  # otherwise `before_read` restores the random generators
+        elif not self.position.batches_to_skip:
+            # The call begins at an epoch's first batch, so a resume has already arrived where it was saved.
             self.managed.restore_generators()
         self.position.has_entered_epoch = True
 

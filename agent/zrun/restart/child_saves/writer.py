@@ -51,8 +51,8 @@ def report_save(value: object, file: object, guard: Guard) -> None:
         return
 
     writer.saving(value, path)
-    # A process that was started before the training began was taken for one that trains, and has a rank's tracker of
-    # saves. It has now turned out to save for its parent, so mark it as a child.
+    # zrun gives a process that starts before the training the hooks of a rank, because it might train itself. This one
+    # has turned out to save for its parent, so tell those hooks that they are in a child.
     if writer.has_saved_weights and (tracker := hooks.installed()) is not None:
         tracker.rank.child = True
 
@@ -84,13 +84,16 @@ def _trains_itself() -> bool:
 
 
 class _Writer:
-    """Enters this process's files in its rank's ledger, once it has saved the weights of the rank's training.
+    """Groups this process's files into saves, and enters those that are checkpoints in its rank's ledger.
 
-    Until then the files wait, because the process may only prepare data. A save has the rank's step at its first file,
-    and the next save begins when the weights or the optimizer are written again.
+    Not every child that calls `torch.save` writes checkpoints, and a restart must not return to the others' files:
 
-    A converter or an evaluator saves weights too, but old ones, to which a restart must not return. So a file is
-    trusted more if it continues a *series*: paths that differ only in their numbers, as `ckpt-10.pt` and `ckpt-20.pt`.
+    - A child that has saved no weights may only prepare data. Its files wait until the save has weights.
+    - One that saves only weights, while the ranks save them too, may *export* them. Its files wait for an optimizer.
+    - One that has loaded weights from a file may *convert* an old checkpoint. Its files are ignored.
+
+    The last two doubts do not apply to a file that continues a *series* in the ledger: paths that differ only in their
+    numbers, as `ckpt-10.pt` and `ckpt-20.pt`.
     """
 
     def __init__(self, training: Description, guard: Guard) -> None:
@@ -124,7 +127,7 @@ class _Writer:
         """Follow one `torch.save`. If the ranks save weights too, a child's first files go like this:
 
         file              the save then holds     and needs   so the ledger gets
-        model-10.pt       WEIGHTS                 both        nothing yet, because this may be a converter
+        model-10.pt       WEIGHTS                 both        nothing yet, because this may be an export
         optimizer-10.pt   WEIGHTS and OPTIMIZER   both        both files
         model-20.pt       WEIGHTS (a new save)    nothing     this file, because it continues a series
         """
@@ -172,6 +175,7 @@ class _Writer:
         return bool(self._saved_parts) and not holds & self._saved_parts
 
     def _begin_save(self, value: object) -> None:
+        """Begin a save at its first file, whose step all its files get. Drop what still waits from another step."""
         step = self._step_of(value)
         if step != self._step:
             self._waiting.clear()

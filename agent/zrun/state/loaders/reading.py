@@ -50,10 +50,13 @@ _REREAD_WITH_WORKERS: Final = 256
 class EpochReader:
     """Follows one training's reads from `loader`. Its state is saved with the model's.
 
-    In an epoch, the framework's adapter calls `begin_epoch`, `read` for each batch, and `end_epoch`.
-    To resume, it calls `load_state_dict`, `prepare`, `begin_epoch`, `seek` and `replay`, in that order.
+    The framework's adapter calls `begin_epoch`, `read` for each batch, and `end_epoch`. To resume, it calls:
 
-    Samplers and datasets are saved for two moments: "start" is the start of the epoch, and "now" is the save.
+        load_state_dict   keeps the saved state, whose keys SavedEpoch explains
+        prepare           restores the workers and the datasets
+        begin_epoch       puts generators and samplers back to the epoch's start, so that it shuffles as before
+        seek              moves a stream forward by the stream's own state, if it has one
+        replay            skips or reads the remaining batches, and checks the last
 
     Args:
         guard: Turns an error in the bookkeeping into a warning.
@@ -95,6 +98,7 @@ class EpochReader:
         self._recent: deque[GeneratorRecord] = deque(maxlen=_RECORDED_READS)
         """The generators before each of the last reads, oldest first."""
         self._last_batch: last_batch.BatchValues | None = None
+        """The values of the latest batch. A save stores their digest, against which a resume checks its own batch."""
         self._reads = 0
         """How many reads have been recorded, over all epochs."""
 
@@ -153,6 +157,7 @@ class EpochReader:
                     self._report_missing()
                 if self.cursor.is_used:
                     self.cursor.report_cost()
+                # The digest is computed later, so keep each tensor's version, which shows a change in place.
                 leaves = islice(digests.leaves(batch), last_batch.MAX_VALUES)
                 self._last_batch = [(leaf, digests.version_of(leaf)) for leaf in leaves]
         return batch
@@ -176,7 +181,7 @@ class EpochReader:
             workers.end_epoch()
 
     def state_dict(self) -> dict[str, Any]:
-        # `find(names)` returns all the other loaders, after creating any of the named ones that do not exist yet.
+        # `find(())` returns the other loaders that exist. With names, as in a restore, it creates those first.
         other_generators = {name: own_states(find_places(loader)) for name, loader in self._others.find(()).items()}
         datasets = self.datasets.state_dict()
         self._report_missing()
@@ -216,6 +221,7 @@ class EpochReader:
         self._restore_workers(saved, epoch)
         self._restore_other_loaders(saved)
 
+        # Samplers and datasets are saved for two moments: "start" is the start of the epoch, and "now" is the save.
         if saved["start"] is None:  # between two epochs
             self.datasets.restore(saved.get("datasets"), "now")
             self._order.restore(saved.get("order"), "now")
@@ -238,11 +244,12 @@ class EpochReader:
             set_own_states(find_places(loader), other_generators.get(name, {}))
 
     def _begin_restored_epoch(self, saved: SavedEpoch) -> None:
-        """Make the epoch shuffle as before, and plan to give the workers their states at the end of the skipping."""
+        """Make the epoch shuffle as before, and prepare the loader's workers for the batches that it will skip."""
         self._start = GeneratorRecord(self._places, saved["start"])
         self._return_to_start(saved)
         position = _skipped_by_resume(saved["batches"])
-        # `plan` returns whether the workers' states at that batch were saved. If so, a pass that skips there gets them.
+        # Workers that skip 97 batches miss the random draws for those. So `plan` has them begin with the generators
+        # that they had after batch 97. It returns False if those were not saved.
         self.knows_workers = len(self._workers) == 1 and self._workers[0].plan(position)
 
     def _return_to_start(self, saved: SavedEpoch) -> None:
@@ -254,7 +261,7 @@ class EpochReader:
     def seek(self) -> None:
         """Pass over most of the trained batches of a stream. Call before the first read, then `replay`. Collective."""
         if (saved := self._restored) is not None:
-            # Leave the recorded reads, and one before them, to `replay`. A new global batch discards the records.
+            # Of 100 batches, pass over 97, and leave 3 to `replay`. If `move_to` has emptied "recent", pass over 99.
             unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):
                 self.batches = unread
@@ -324,7 +331,7 @@ class EpochReader:
                         self.read(iterator.__next__)
                 except StopIteration:
                     break
-            may_skip = False
+            may_skip = False  # only the first read of a pass can skip
             progress.advance(self.batches)
 
             # The cursor compares the epoch's first batches with those of the earlier attempt.
@@ -340,7 +347,8 @@ class EpochReader:
             self.read(iterator.__next__)
             return
 
-        # The seeder's hook drops the first indices of a pass that begins in this block, and counts that in `skips`.
+        # The seeder is zrun's hook on all DataLoaders. If a pass begins in this block, it drops the sampler's first
+        # `unread` batches of indices, and increments `skips`.
         earlier_skips = seeder.skips
         with seeder.skipping(unread):
             self.read(iterator.__next__)
