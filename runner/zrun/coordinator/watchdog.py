@@ -14,9 +14,10 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.slowness import check_stragglers
 from zrun.coordinator.stop_deadline import check_deadline
 from zrun.coordinator.suspicions import by_rank, clear_suspicion, is_new, with_context
+from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow
-from zrun.decisions.events import Suspected
+from zrun.decisions.events import Suspected, Suspended
 from zrun.decisions.hang.collective_timeout import collective_limit
 from zrun.decisions.hang.detector import HangDetector
 from zrun.decisions.hang.paths import find_paths
@@ -69,8 +70,9 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
         return
 
     node_of_rank = {row.rank: node for node, node_rows in rows_by_node.items() for row in node_rows}
-    _detect_hangs(cluster, job, current, detector, _Heartbeats(list(rows_by_node), rows, node_of_rank, reports), now)
-    # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
+    heartbeats = _Heartbeats(list(rows_by_node), rows, node_of_rank, reports)
+    _detect_hangs(cluster, job, current, detector, heartbeats, now)
+    # `detector.standing` is its current suspicion. The journal may hold one from before the coordinator's restart.
     if detector.standing is None and now - watch.since >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
 
@@ -127,12 +129,24 @@ def _detect_hangs(
     # again, and journaled once more if it has gained a source line.
     if not events and detector.standing is not None and job.journaled.suspected is not None:
         events = [detector.standing]
+    _journal_new_events(cluster, job, events, heartbeats, positions_by_rank)
+
+
+def _journal_new_events(
+    cluster: Cluster,
+    job: JobRecord,
+    events: Sequence[Suspected | Suspended],
+    heartbeats: _Heartbeats,
+    positions_by_rank: Mapping[int, Sequence[GroupPosition]],
+) -> None:
+    """Add the reports' evidence to each suspicion, and journal the events that the journal does not have yet."""
     for event in events:
         full_event = event
         if isinstance(event, Suspected):
+            # If the ranks disagree, group them by the paths that they have taken through the script.
             has_paths = event.kind in KINDS_WITH_PATHS and not event.cleared
-            paths = find_paths(rows, positions_by_rank, reports) if has_paths else []
-            full_event = with_context(job, event, reports, paths)
+            paths = find_paths(heartbeats.rows, positions_by_rank, heartbeats.reports) if has_paths else []
+            full_event = with_context(job, event, heartbeats.reports, paths)
         if is_new(job, full_event):
             cluster.emit(job.id, full_event)
 

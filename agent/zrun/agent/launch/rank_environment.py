@@ -53,29 +53,19 @@ def environment(
     3. `spec.env`, without what would contradict zrun's launch, such as RANK, ZRUN_* and TORCHELASTIC_*.
     4. The secrets.
     5. zrun's own variables. PYTHONPATH and LD_PRELOAD are only extended.
-
-    CUDA_VISIBLE_DEVICES (GPUS) has its own order: the GPUs that `plan.devices` assigns, or else `device_selection`.
     """
     variables, dropped_from_submitter = _inherit(spec, plan, paths.job, submitted)
     # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
     job_variables, dropped_from_spec = env.without_launchers(spec.env, asked=True)
     variables |= {**job_variables, **secrets}
-    if spec.torchrun is None:
-        variables["PYTHONUNBUFFERED"] = "1"
 
-    # RANK_PATH makes zrun's rank-side packages importable. A torchrun-style command should keep its PYTHONPATH as it
-    # is, so it gets RANK_PATH only if its interpreter might not find zrun otherwise.
-    may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or "PYTHONPATH" in job_variables
-    if spec.torchrun is None or may_lack_zrun:
-        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
+    _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
     variables |= _attempt_variables(spec, plan, paths)
-
-    # `env.get` and `env.select` read the agent's own environment, some of which is passed on to the ranks.
-    if (selection := device_selection(spec, submitted)) is not None:
-        variables[GPUS] = selection
+    variables |= _gpu_variables(spec, plan, submitted)
     if not spec.observe:
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
-    variables |= visible_devices_env(plan.devices, env.get(GPUS))
+
+    # These are passed on from the agent's own environment.
     variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
     # `rank_variables` chooses the network interface for Gloo and NCCL. The user's own choice overrides it.
@@ -97,6 +87,26 @@ def environment(
     if spec.may_launch:
         variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**submitted, **spec.env})
     return variables, sorted({*dropped_from_submitter, *dropped_from_spec})
+
+
+def _configure_python(variables: dict[str, str], spec: JobSpec, *, job_sets_path: bool) -> None:
+    """Add the variables that make the ranks' interpreter print at once, and find zrun."""
+    if spec.torchrun is None:
+        variables["PYTHONUNBUFFERED"] = "1"
+
+    # RANK_PATH makes zrun's rank-side packages importable. A torchrun-style command should keep its PYTHONPATH as it
+    # is, so it gets RANK_PATH only if its interpreter might not find zrun otherwise.
+    may_lack_zrun = spec.python is not None or python_of(spec) != sys.executable or job_sets_path
+    if spec.torchrun is None or may_lack_zrun:
+        variables["PYTHONPATH"] = ":".join(filter(None, (variables.get("PYTHONPATH"), str(RANK_PATH))))
+
+
+def _gpu_variables(spec: JobSpec, plan: LaunchPlan, submitted: Mapping[str, str]) -> dict[str, str]:
+    """Return CUDA_VISIBLE_DEVICES (GPUS). The GPUs that the coordinator assigns override the user's selection."""
+    variables: dict[str, str] = {}
+    if (selection := device_selection(spec, submitted)) is not None:
+        variables[GPUS] = selection
+    return variables | visible_devices_env(plan.devices, env.get(GPUS))
 
 
 def _attempt_variables(spec: JobSpec, plan: LaunchPlan, paths: AttemptPaths) -> dict[str, str]:
@@ -149,20 +159,28 @@ def _inherit(
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     if spec.joins_tasks:
         return env.without_own(submitted) | _set_by_script(), []
+    return _inherit_for_torchrun(spec, spec.torchrun, plan, job, submitted), []
 
-    # After a torchrun-style command, the ranks must see what the user's own launcher would have given them. The
-    # torchrun that zrun starts would read or overwrite some of that. So those variables bypass it, as JSON in
-    # env.VARIABLES, and each rank applies them as it boots. A value of None unsets the variable.
+
+def _inherit_for_torchrun(
+    spec: JobSpec, options: Torchrun, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the variables with which the ranks see what the user's own launcher would have given them.
+
+    The torchrun that zrun starts would read or overwrite some of them, such as TORCHELASTIC_RUN_ID. So those bypass it,
+    as JSON in env.VARIABLES, and each rank applies them as it boots. A value of None unsets the variable.
+    """
     variables = {name: value for name, value in env.without_own(submitted).items() if name not in env.TORCHRUN}
     # torchrun reads PET_NNODES and the like as options, but these were meant for the user's torchrun.
     at_boot: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
-    at_boot |= _torchrun_variables(spec.torchrun, plan, job)
+    at_boot |= _torchrun_variables(options, plan, job)
 
-    # "1" is torchrun's default. `no_defaults` names those that the user's launcher lacks, such as OMP_NUM_THREADS.
-    defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(spec.torchrun.no_defaults)}
+    # "1" is torchrun's default. `no_defaults` names what torchrun sets but the user's launcher would not have set,
+    # such as OMP_NUM_THREADS. Neither applies to a variable that the user has set.
+    defaults: dict[str, str | None] = {_NCCL_ERRORS: "1", **dict.fromkeys(options.no_defaults)}
     at_boot |= {name: value for name, value in defaults.items() if name not in variables | spec.env}
     at_boot.update(_set_by_script())
-    return variables | {env.VARIABLES: json.dumps(at_boot)}, []
+    return variables | {env.VARIABLES: json.dumps(at_boot)}
 
 
 def _set_by_script() -> dict[str, str]:

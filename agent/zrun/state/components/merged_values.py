@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from zrun.formats.checkpoint.manifest import HOLDERS
+from zrun.formats.checkpoint.manifest_encoding import HOLDERS
 from zrun.state.parts import Parts
 from zrun.state.tensors import placement
 from zrun.state.tensors.rank_values import RANKS

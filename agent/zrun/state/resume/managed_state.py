@@ -23,9 +23,8 @@ import torch.distributed as dist
 
 from zrun.core import env
 from zrun.core.batches.batch_id import any_batch_at
-from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
-from zrun.core.errors import CheckpointError, LoadError, UnreadableError, ZrunError, describe_error
+from zrun.core.errors import CheckpointError, UnreadableError, ZrunError, describe_error
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
@@ -44,7 +43,8 @@ from zrun.state.components import rng
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.cache_policy import CachePolicy
 from zrun.state.resume.state_offer import StateOffer
-from zrun.state.resume.state_sequence import StateSequence, Use, reject_earlier_states
+from zrun.state.resume.state_sequence import StateSequence, Use
+from zrun.state.resume.training_errors import TrainingErrors
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
@@ -122,8 +122,7 @@ class ManagedTraining(Saver):
         """Knows whether this training resumes from zrun's newest state, which is then `accepted`."""
         self._unclaimed_step: int | None = None
         """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
-        self._restored_step: int | None = None
-        """The job's step in the state that `start` has restored."""
+        self._errors = TrainingErrors(self._training, self._offer)
         self._generators: dict[str, Any] | None = None
         """The random generators' state right after the restore, until `restore_generators` applies it again."""
 
@@ -131,19 +130,17 @@ class ManagedTraining(Saver):
         self._attribute_state: AttributeState | None = None
         self._framework_step = 0
         """The framework's step at the last safe point."""
-        self._offset = 0
+        self._step_offset = 0
         """The job's step minus the framework's."""
         self._framework_saved = False
         """Whether the framework has written a checkpoint of `_framework_step`."""
         self._safe_points = 0
+        """How many safe points have checked that the attributes can be saved."""
 
         self._report_ignored_resume()
         is_available = self._is_wanted() and self._sequence.use is Use.FREE
         self._stage = _ManagedStage.READY if is_available else _ManagedStage.OFF
-        if self.active and _SESSION in sys.modules:
-            self.step_aside("the script imports Session, which may need the job's checkpoints later")
-        if self.active and not world_size == _group_size() == self._context.world_size:
-            self.step_aside("the framework does not train on all ranks together")
+        self._step_aside_if_unsupported(world_size)
         if self.active:
             checkpoints.on_failure = self._call_failed
             with self.guard:
@@ -164,6 +161,12 @@ class ManagedTraining(Saver):
             return False
         tracks = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
         return tracks and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
+
+    def _step_aside_if_unsupported(self, world_size: int) -> None:
+        if self.active and _SESSION in sys.modules:
+            self.step_aside("the script imports Session, which may need the job's checkpoints later")
+        if self.active and not world_size == _group_size() == self._context.world_size:
+            self.step_aside("the framework does not train on all ranks together")
 
     def _report_ignored_resume(self) -> None:
         resume = self._context.settings.resume
@@ -247,7 +250,7 @@ class ManagedTraining(Saver):
         self._framework_checkpoints.optimizers_built(
             {} if done else settings.of_groups(state.param_groups()), restored=False
         )
-        self._move_to(done, done)
+        self._align_steps(done, job_step=done)
 
         # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
         defers_claim = self._offer.step > done
@@ -274,8 +277,8 @@ class ManagedTraining(Saver):
         verifier_of(context).framework_restored(SaveId(restored.run_state["attempt"], restored.step))
         self._generators = rng.capture()
         self._sequence.values = restored.run_state
-        self._move_to(saved.step, restored.step)
-        self._restored_step = self._sequence.step
+        self._align_steps(saved.step, job_step=restored.step)
+        self._errors.restored_step = self._sequence.step
         self._saver.save_initial(restored)
         if context.rank == 0:
             failed_restores.record_restore(saved.step)
@@ -311,10 +314,10 @@ class ManagedTraining(Saver):
         self._state = state
         return state, strategy
 
-    def _move_to(self, done: int, job_step: int) -> None:
+    def _align_steps(self, done: int, job_step: int) -> None:
         """Align the two counts of steps, given that the framework has completed `done`."""
         self._sequence.continue_after(job_step)
-        self._offset = self._sequence.step - done
+        self._step_offset = self._sequence.step - done
         self._framework_step = done
 
     def _join_savers(self, state: TrainState, make_adapter: Callable[[], SaveAdapter] | None) -> None:
@@ -325,7 +328,7 @@ class ManagedTraining(Saver):
         # The verifier records the steps after each capture, so that a resume from it can be compared with them.
         state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
         self._saver.start_snapshots(restored=None)  # even after a restore, whose step thus gets no new snapshot
-        self._policy = CachePolicy(sequence, self._framework_checkpoints, self._offset)
+        self._policy = CachePolicy(sequence, self._framework_checkpoints, self._step_offset)
         self._saver.policy = self._policy
         self._saver.after_snapshot = self._snapshot_frameworks_save
 
@@ -336,7 +339,8 @@ class ManagedTraining(Saver):
         if make_adapter is not None:
             self._extra_saver = ExtraSaver(self._context, make_adapter, after=self)
             self._training.add_saver(self._extra_saver)
-        script_handlers.hold_handler(self._context)  # the first read may take long
+        # A stop signal during the first read, which may take long, must not reach the script's handler before a save.
+        script_handlers.hold_handler(self._context)
 
     def from_rank_zero(self, value: Any) -> Any:
         """Share a restored JSON value that only rank 0 has saved. Collective."""
@@ -380,7 +384,7 @@ class ManagedTraining(Saver):
             self._saver.checkpoints.claim(self._unclaimed_step)
             self._unclaimed_step = None
         self._framework_step = step
-        self._sequence.step = step + self._offset
+        self._sequence.step = step + self._step_offset
         self._sequence.values = {
             "training": self.id,
             "attempt": self._context.attempt,
@@ -449,17 +453,10 @@ class ManagedTraining(Saver):
         """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
         if not self._is_running:
             return
-        saver = self._saver
         with self.guard:
             if step > self._framework_step:
-                self._advance(step, position)
-                self._framework_saved = False
-                saver.checkpoints.finish()  # a save in progress may be reading the snapshot's memory
-                saver.snapshot(last=True)  # the usual bookkeeping at the end of a step
-                saver.snapshot_now(last=True)  # the copy itself, even if none is due
-                saver.save_for_retry()  # a checkpoint, if an earlier attempt has raised after this step
-
-            saver.finish()
+                self._end_last_step(step, position)
+            self._saver.finish()
             # zrun's checkpoints may now be deleted, unless the job was stopped and will resume from them.
             if not self.interrupted() and self._context.rank == 0:
                 with in_phase(self._context, Phase.SAVE):
@@ -467,6 +464,16 @@ class ManagedTraining(Saver):
                         framework_saved=self._framework_checkpoints.newest_step() >= step
                     )
             self._release()
+
+    def _end_last_step(self, step: int, position: dict[str, Any]) -> None:
+        """Snapshot a step after which the loop has ended without reaching another safe point."""
+        saver = self._saver
+        self._advance(step, position)
+        self._framework_saved = False
+        saver.checkpoints.finish()  # a save in progress may be reading the snapshot's memory
+        saver.snapshot(last=True)  # the usual bookkeeping at the end of a step
+        saver.snapshot_now(last=True)  # the copy itself, even if none is due
+        saver.save_for_retry()  # a checkpoint, if an earlier attempt has raised after this step
 
     def close(self) -> None:
         """Let go of the script's objects. This starts no collective, because one rank may have raised."""
@@ -504,39 +511,16 @@ class ManagedTraining(Saver):
         except (ResumeRiskError, FrozenMissingError, UnreadableError):
             raise  # these say nothing against the state
         except Exception as error:
-            self._tell_later_attempts(error)
+            self._errors.restore_failed(error, self._framework_step)
             raise CheckpointError(
                 f"zrun could not restore its own state: {describe_error(error)}",
                 hint="the next attempt resumes from the newest state or checkpoint that is usable",
             ) from None  # the report would take the cause's code, which rules a restart out
 
-    def _tell_later_attempts(self, error: Exception) -> None:
-        """Reject a state that is damaged or does not fit. Record other errors, to see whether they recur."""
-        if isinstance(error, CheckpointError):
-            if error.code in NOT_RESTORABLE:
-                reject_earlier_states()
-                return
-            # `has_restored` is set when the load begins. From then on, record only a LoadError, which says that the
-            # script's code or a device has raised.
-            if self._training.has_restored and not isinstance(error, LoadError):
-                return
-        self._record_error(error)
-
-    def _record_error(self, error: Exception) -> None:
-        """Record the error, and whether it came before the first step after a restore, which may have caused it."""
-        if consensus.is_lost_peer(error):
-            return
-        has_stepped = self._restored_step is not None and self._training.step > self._restored_step
-        with suppress(Exception):  # the error's own code may fail, and must not replace it
-            if self._offer.accepted is not None and not has_stepped:
-                failed_restores.record_error(self._offer.accepted.step, error, follows_restore=True)
-            else:
-                failed_restores.record_error(self._framework_step, error, follows_restore=False)
-
     def _call_failed(self, error: Exception) -> None:
         """Handle an exception that has ended `train()` or `fit()`."""
         if not isinstance(error, ZrunError):  # `restoring` has judged those that matter
-            self._record_error(error)
+            self._errors.record(error, self._framework_step)
 
     # Failures after which the training goes on without zrun's saves
 

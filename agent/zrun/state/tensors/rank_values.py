@@ -5,7 +5,8 @@ Given `{"loss": 0.5, "#ranks": {"1": {"loss": 0.7}}}`, rank 1 gets a loss of 0.7
 
 from typing import Any, Final
 
-from zrun.formats.checkpoint.manifest import HOLDERS, Manifest
+from zrun.formats.checkpoint.manifest import Manifest
+from zrun.formats.checkpoint.manifest_encoding import HOLDERS
 
 RANKS: Final = "#ranks"
 """The key in `manifest.values` for per-rank values that differ from the shared ones."""

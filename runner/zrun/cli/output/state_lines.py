@@ -22,7 +22,7 @@ SLOW_STAGE_S: Final = 5.0
 """A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
 _AWAITING_EXITS_TEXT: Final = "waiting for the workers"
-_RESUME: Final = re.compile(r"attempt (\d+) (?:resumed|began) at ")
+_RESUME: Final = re.compile(r"attempt (?P<attempt>\d+) (?:resumed|began) at ")
 _ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
@@ -74,22 +74,25 @@ class StateLines:
         reason = status["reason"]
         self._show_missed_recoveries(status)
 
-        is_joining = state == JobState.PENDING and now < self._quiet_until
-        # If the ranks write straight to the terminal, an ordinary first start is not announced. But a job that runs
-        # again after a suspected hang is.
-        is_first_start = self._display.streams is not None and state in _ORDINARY_STATES and status["attempt"] <= 1
-        _, last_reason = self._last_handled_stage
-        is_routine = is_first_start and not last_reason.startswith("suspected")
-
         incident = last_incident(status)
         if incident["class"] == FaultClass.EXIT and incident["attempt"] == status["attempt"]:
-            pass  # the script has exited on purpose, so there is no recovery to show, and the verdict follows
-        elif state == JobState.STOPPING and self._is_stop_known(status):
-            pass  # the stop has been announced already
-        elif state in _ORDINARY_STATES and reason.startswith("suspected: "):
+            return  # the script has exited on purpose, so there is no recovery to show, and the verdict follows
+        if state == JobState.STOPPING and self._is_stop_known(status):
+            return
+        if state == JobState.PENDING and now < self._quiet_until:
+            return
+
+        if state in _ORDINARY_STATES and reason.startswith("suspected: "):
             self._show_suspicion(status, incident, reason)
-        elif state not in FINAL and not is_joining and not is_routine:
+        elif state not in FINAL and not self._is_unannounced_start(status):
             self._show_state(status, incident, now)
+
+    def _is_unannounced_start(self, status: StatusView) -> bool:
+        """Whether this is an ordinary first start, which gets no lines if the ranks write straight to the terminal."""
+        _, last_reason = self._last_handled_stage
+        if last_reason.startswith("suspected"):
+            return False  # the user was told of a possible hang, and must learn that the job runs again
+        return self._display.streams is not None and status["state"] in _ORDINARY_STATES and status["attempt"] <= 1
 
     def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once.
@@ -111,7 +114,7 @@ class StateLines:
         began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
         is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
         self._cause_incomplete_since = began if is_incomplete else None
-        if self._cause_incomplete_since is not None and now - began < SLOW_STAGE_S:
+        if is_incomplete and now - began < SLOW_STAGE_S:
             return
 
         previous_state, previous_reason = self._last_handled_stage
@@ -119,9 +122,11 @@ class StateLines:
         if state != previous_state or reason != previous_reason:
             self._held_stage = None
             if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
-                return  # the pause was never announced
+                return  # a suspected hang has ended before it was announced, so its end is no news
             self._print_or_hold(status, incident, previous_state, began=began, now=now)
+        self._print_held_stage_if_slow(now)
 
+    def _print_held_stage_if_slow(self, now: float) -> None:
         if self._held_stage is not None and now - self._held_stage.began >= SLOW_STAGE_S:
             self._print_state(self._held_stage.state, self._held_stage.reason, age_s=now - self._held_stage.began)
             self._held_stage = None
@@ -187,12 +192,16 @@ class StateLines:
             missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
             if missed and not incident["suspicion"] and self._is_new_cause(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
-            # A resolution reads like "attempt 2 resumed at step 40". Group 1 is the attempt.
-            resume = _RESUME.match(incident["resolution"] or "")
-            if resume and int(resume[1]) > self._last_resume:
-                self._last_resume = int(resume[1])
-                if previous_attempt is not None and not status["reason"].startswith(resume[0]):
-                    self._print_state(JobState.RUNNING, resume.string)
+            self._show_missed_resume(status, incident, has_earlier_status=previous_attempt is not None)
+
+    def _show_missed_resume(self, status: StatusView, incident: IncidentSummary, *, has_earlier_status: bool) -> None:
+        """Print a new resolution such as "attempt 2 resumed at step 40", unless the job's reason still says that."""
+        resume = _RESUME.match(incident["resolution"] or "")
+        if resume is None or int(resume["attempt"]) <= self._last_resume:
+            return
+        self._last_resume = int(resume["attempt"])
+        if has_earlier_status and not status["reason"].startswith(resume.group()):
+            self._print_state(JobState.RUNNING, resume.string)
 
 
 def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:

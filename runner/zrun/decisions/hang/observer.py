@@ -89,39 +89,36 @@ class RankObserver:
         """Learn durations from the slowest rank. `names` are those of the ranks' custom phases.
 
         An attempt that resumes from step 100 has the `first_step` 101. A row at step 105 has the duration of step 104
-        in `step_s`. That is recorded as the attempt's 4th step, by which `Limits` tells it from a warm-up step. The
-        quiet time at the previous check counts instead if it was longer, unless a suspicion stands.
+        in `step_s`. That is recorded as the attempt's 4th step, by which `Limits` tells it from a warm-up step.
         """
         longest_step_s = 0.0
         steps_since_first = 0
         for row in rows:
             history = self.histories[row.rank]
             if row.step and not history.first_step:
-                # The first row that is seen may be at step 103, although the attempt began at 101. So count from the
-                # resumed step, or from 0. The exception is a training that zrun can save (STOPS_AT_STEP) and that has
-                # not reported its resume yet: it may have begun anywhere, so its row is all there is to go by.
-                is_start_known = resumed_step is not None or RowFlag.STOPS_AT_STEP not in row.flags
-                history.first_step = min(row.step, (resumed_step or 0) + 1) if is_start_known else row.step
+                history.first_step = _first_step_of(row, resumed_step)
 
             # Learn when a new step has begun, unless the one before it had a debugger prompt.
             if row.step > max(history.step, history.first_step, self.debugged_step + 1):
                 steps_since_first = max(steps_since_first, row.step - history.first_step)
                 longest_step_s = max(longest_step_s, row.step_s)
+                # The limit must also cover the quiet time seen at the previous check, unless that may be a hang.
                 if history.phase is Phase.STEP and not has_suspicion:
                     longest_step_s = max(longest_step_s, history.quiet_s)
-
-            own_phase = names.get(row.rank, "")
-            # When the rank has left an evaluation, a save or a custom phase, learn how long that took.
-            if (row.phase, own_phase) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
-                # The rank's last report may be one heartbeat old.
-                self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
             history.step = row.step
-            history.phase = row.phase
-            history.phase_age_s = row.phase_age_s
-            history.own_phase = own_phase
+            self._learn_phase(history, row, names.get(row.rank, ""))
 
         if longest_step_s > 0:
             self._limits.record_step(longest_step_s, steps_since_first)
+
+    def _learn_phase(self, history: RankHistory, row: RankRow, own_phase: str) -> None:
+        """Note the rank's phase. If it has left an evaluation, a save or a custom phase, learn how long that took."""
+        if (row.phase, own_phase) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
+            # The phase may have gone on for up to a second after the last report that showed it.
+            self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
+        history.phase = row.phase
+        history.phase_age_s = row.phase_age_s
+        history.own_phase = own_phase
 
     def observe(
         self,
@@ -153,7 +150,7 @@ class RankObserver:
 
     def adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
         """Replace the phase's limit where it does not fit: in a loop that shows no steps, and after the training."""
-        if any(observed.inside for observed in live_ranks):
+        if any(observed.inside for observed in live_ranks):  # some rank is inside a collective
             live_ranks = [
                 observed if observed.row.step else self._with_stepless_limit(observed, now) for observed in live_ranks
             ]
@@ -183,3 +180,12 @@ class RankObserver:
             return observed
         limits = (observed.limit, self._limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
         return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))
+
+
+def _first_step_of(row: RankRow, resumed_step: int | None) -> int:
+    """Return the step at which a rank began this attempt, given the first of its rows that shows a step."""
+    # A training that zrun can save (STOPS_AT_STEP) may have resumed anywhere, and not have reported that yet.
+    if resumed_step is None and RowFlag.STOPS_AT_STEP in row.flags:
+        return row.step
+    # After a resume from step 100, the first row may already show step 103. The attempt still began at 101.
+    return min(row.step, (resumed_step or 0) + 1)

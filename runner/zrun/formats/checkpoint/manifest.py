@@ -9,7 +9,6 @@ The manifest of a large job is costly to read in full, so there are three depths
 directory.py finds the checkpoints, and decides which are valid.
 """
 
-import hashlib
 import json
 import re
 from collections.abc import Callable
@@ -22,22 +21,20 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage import protocol
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.catalog import Catalog, Piece, pack_ranks, unpack_ranks
+from zrun.formats.checkpoint.catalog import Catalog, Piece
 from zrun.formats.checkpoint.file_index import FileIndex, read_index
+from zrun.formats.checkpoint.manifest_encoding import add_seal, check_seal, drop_tensors, pack_holders, unpack_holders
 
 MANIFEST: Final = protocol.MANIFEST
 FORMAT: Final = 3
 """The usual format. The manifest has a catalog, and each rank's file has an index of its shards (file_index.py)."""
 OMITTING_FORMAT: Final = 4
 """Like FORMAT, but some chunks are not in the files. Only a checkpoint that omits frozen tensors has it."""
-OMITTED: Final = "frozen:"
-"""The prefix of the digest of a chunk that is not in the files; see zrun.state.tensors.frozen_sources."""
 LISTING_FORMAT: Final = 2
 """The format in which the manifest itself lists every shard. Older checkpoints and imported ones have it."""
-HOLDERS: Final = "#holders"
-"""Optional key of `Manifest.values`: for each value that only some ranks had, the list of those ranks."""
+OMITTED: Final = "frozen:"
+"""The prefix of the digest of a chunk that is not in the files; see zrun.state.tensors.frozen_sources."""
 _RANK_SUFFIX: Final = re.compile(r"#rank-\d+\Z")
-_SEAL: Final = re.compile(r',"seal":"sha256:([0-9a-f]{64})"\}\s*\Z')
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,11 +136,9 @@ class Manifest:
         if self.catalog is None:
             members["files"] = [_without_index(file) for file in self.files]
         else:
-            members |= {"tensors": {}, "values": _pack_holders(self.values), "catalog": self.catalog.to_json()}
+            members |= {"tensors": {}, "values": pack_holders(self.values), "catalog": self.catalog.to_json()}
 
-        # The closing brace is cut off, so that the seal can be added as the last member.
-        text = json.dumps(members, default=_members, separators=(",", ":"))[:-1]
-        return f'{text},"seal":"sha256:{hashlib.sha256(text.encode()).hexdigest()}"}}\n'
+        return add_seal(json.dumps(members, default=_members, separators=(",", ":")))
 
     @classmethod
     def from_json(cls, text: str, *, tensors: bool = True, rank: int | None = None) -> "Manifest":
@@ -153,12 +148,12 @@ class Manifest:
         With a `rank`, most tensors that only other ranks need are left out; see `_outline`.
         """
         try:
-            stored = json.loads(text if tensors else _drop_tensors(text))
+            stored = json.loads(text if tensors else drop_tensors(text))
             if stored["format"] not in (LISTING_FORMAT, FORMAT, OMITTING_FORMAT):
                 raise CheckpointError(
                     f"manifest format {stored['format']}; this version reads {LISTING_FORMAT} to {OMITTING_FORMAT}"
                 )
-            _check_seal(text)
+            check_seal(text)
 
             names = [declared.name for declared in fields(cls) if declared.name != "catalog"]
             arguments = {name: stored[name] for name in names if name in stored}
@@ -169,7 +164,7 @@ class Manifest:
             if stored["format"] == OMITTING_FORMAT:
                 arguments["omitted"] = Omitted(**stored["omitted"])
             if stored["format"] != LISTING_FORMAT:
-                arguments["values"] = _unpack_holders(arguments["values"])
+                arguments["values"] = unpack_holders(arguments["values"])
                 if tensors:
                     catalog = Catalog.from_json(stored["catalog"])
                     arguments["catalog"] = catalog
@@ -313,26 +308,6 @@ def _parse_tensor(entry: dict[str, Any]) -> TensorEntry:
     return TensorEntry(entry["dtype"], entry["shape"], [Chunk(**chunk) for chunk in entry["chunks"]])
 
 
-def _pack_holders(values: dict[str, Any]) -> dict[str, Any]:
-    """Group the HOLDERS by their ranks, so that a long list of ranks is stored only once, and as ranges.
-
-    For example, {"a": [0, 1, 2], "b": [0, 1, 2]} becomes one pair of the ranges [[0, 3, 1]] and the keys ["a", "b"].
-    """
-    keys_by_ranks: dict[tuple[int, ...], list[str]] = {}
-    for key, ranks in values.get(HOLDERS, {}).items():
-        keys_by_ranks.setdefault(tuple(ranks), []).append(key)
-    if not keys_by_ranks:
-        return values
-    return values | {HOLDERS: [[pack_ranks(ranks), held_keys] for ranks, held_keys in keys_by_ranks.items()]}
-
-
-def _unpack_holders(values: dict[str, Any]) -> dict[str, Any]:
-    lists = [(unpack_ranks(packed), keys) for packed, keys in values.get(HOLDERS, ())]
-    if not lists:
-        return values
-    return values | {HOLDERS: {key: ranks for ranks, keys in lists for key in keys}}
-
-
 def _members(value: Any) -> dict[str, Any]:
     """Like `asdict` without its deep copy, which is slow for the chunks of thousands of ranks."""
     kind: type = type(value)
@@ -342,28 +317,3 @@ def _members(value: Any) -> dict[str, Any]:
 @cache
 def _field_names(kind: type) -> tuple[str, ...]:
     return tuple(declared.name for declared in fields(kind))
-
-
-def _drop_tensors(text: str) -> str:
-    """Cut the content of `tensors` out of a manifest's text, so that it need not be parsed.
-
-        before   ...,"tensors":{"bias":{...,"chunks":[...]}},"values":...
-        after    ...,"tensors":{},"values":...
-
-    Only LISTING_FORMAT has any. The searched texts cannot occur inside a JSON string, whose quotes are escaped.
-    """
-    start = text.find(',"tensors":{"')
-    end = text.find(']}},"values":', start)
-    # If an empty `tensors` comes first, that is the manifest's own, and the match is a key further on.
-    if start < 0 or end < 0 or ',"tensors":{}' in text[:start]:
-        return text
-    return text[:start] + ',"tensors":{}' + text[end + len("]}}") :]
-
-
-def _check_seal(text: str) -> None:
-    """Verify the SHA-256 at the manifest's end. A flipped byte in a learning rate or a step would still parse."""
-    match = _SEAL.search(text)
-    if match is None:
-        raise CheckpointError("manifest has no checksum: it was truncated or modified")
-    if hashlib.sha256(text[: match.start()].encode()).hexdigest() != match[1]:
-        raise CheckpointError("manifest digest mismatch: it was modified or corrupted")

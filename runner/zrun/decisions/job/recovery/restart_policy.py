@@ -72,7 +72,7 @@ def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
 
 def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
-    """Apply the first rule that fits. Those that forbid a restart come before the cause and the budgets."""
+    """Handle the cases in which `restart.rules` and the budgets have no say, and pass on all others."""
     verdict = incident.verdict
     spec = job.spec
     if verdict is None or spec is None:
@@ -101,10 +101,17 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
 
     if final_decision := _decide_for_final_error(job, spec, incident, verdict):
         return final_decision
+    return _decide_by_settings(job, spec, attempt, incident, verdict)
 
+
+def _decide_by_settings(
+    job: Job, spec: JobSpec, attempt: AttemptRecord, incident: Incident, verdict: Verdict
+) -> Decision:
+    """Fail the job if its `restart` settings rule out another attempt. Otherwise decide by the fault."""
     rule = first_match(spec.restart.rules, verdict)
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
+
     # If all nodes are shutting down, the next two rules must not fail the job. A restart that finds no node ends it as
     # PREEMPTED instead (job/start.py).
     all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
@@ -113,19 +120,27 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
-    # An outage is retried for free until `restart.outage_wait` is over. A wait without a delay means giving up.
+    if incident.fault is FaultClass.OUTAGE:
+        return _decide_for_outage(job, attempt, incident, verdict, rule, all_leave=all_leave)
+    return _decide_by_cause(job, attempt, incident, verdict, rule)
+
+
+def _decide_for_outage(
+    job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, rule: Match | None, *, all_leave: bool
+) -> Decision:
+    """Retry for free while a server or the storage is unavailable, until `restart.outage_wait` is over."""
     if (outage_wait := decide_wait(job, attempt, incident)) is not None:
-        if outage_wait.delay_s is None:
+        if outage_wait.delay_s is None:  # there is to be no further try
             return Decision(restart=False, reason=outage_wait.reason)
         delay_s = 0.0 if all_leave else outage_wait.delay_s
         return Decision(restart=True, reason=outage_wait.reason, backoff_s=delay_s, free=True, waits=True)
 
+    # The wait is over, so the outage counts like any other fault.
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
-    # An outage gets here only once its wait is over. If the job fails now, name that as the reason, and not a bug or
-    # a budget. A decision with a hint of its own is more specific, and stays.
-    if incident.fault is FaultClass.OUTAGE and not (decision.restart or decision.hint):
-        return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
-    return decision
+    if decision.restart or decision.hint:
+        return decision
+    # The job fails without more specific advice. Name the outage as the reason, and not a bug or a budget.
+    return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
 
 
 def _decide_by_cause(
@@ -135,6 +150,7 @@ def _decide_by_cause(
     if option_decision := _decide_for_resume_option(job, incident):
         return option_decision
 
+    # A node may be the cause, so that other nodes would succeed.
     if newcomers := find_faulty_new_nodes(job, attempt, incident):
         return decide_for_new_nodes(newcomers)
     if broken := find_broken_nodes(incident):
@@ -143,6 +159,7 @@ def _decide_by_cause(
         return move_decision
 
     agent_or_shim_crashes = consecutive_crashes(job, incident)
+    # A failure that keeps coming back may be due to a bug or to bad data.
     if rule is None and (blame_decision := decide_by_blame(job, attempt, incident, verdict, agent_or_shim_crashes)):
         return blame_decision
 
