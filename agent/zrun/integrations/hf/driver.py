@@ -88,7 +88,7 @@ class ManagedLoop:
         """The attributes of the trainer, its callbacks and its collator, such as a callback's counter.
 
         A resume runs `on_train_begin` and `on_epoch_begin` again, which may reset that counter. So the attributes are
-        restored repeatedly until the loop is back at the saved batch. After the `final` call, `restore` does nothing.
+        restored repeatedly until the loop is back at the saved batch. Calls after the `final` one do nothing.
         """
         self.resize = TrainerResize(trainer, self._load_patches)
         """Converts a saved position if the global batch has changed."""

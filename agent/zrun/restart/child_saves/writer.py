@@ -88,7 +88,7 @@ class _Writer:
 
     Not every child that calls `torch.save` writes checkpoints, and a restart must not return to the others' files:
 
-    - A child that has saved no weights may only prepare data. Its files wait until the save has weights.
+    - A child that has saved no weights may just be preparing data. Its files wait until the save has weights.
     - One that saves only weights, while the ranks save them too, may *export* them. Its files wait for an optimizer.
     - One that has loaded weights from a file may *convert* an old checkpoint. Its files are ignored.
 

@@ -144,7 +144,7 @@ class ManagedTraining(Saver):
         if self.active:
             checkpoints.on_failure = self._call_failed
             with self.guard:
-                self._sequence.recover()
+                self._sequence.recover()  # reconnects the ranks if an error has ended an earlier saving
 
     @property
     def active(self) -> bool:
@@ -409,7 +409,7 @@ class ManagedTraining(Saver):
     def _can_save_attributes(self) -> bool:
         """Return whether the attributes can be saved, and switch the saving off if not.
 
-        They are examined after 1, 2, 4, ... steps, so that a loss is reported early even if snapshots are rare.
+        They are examined after 1, 2, 4, ... steps, so that a problem is reported early even if snapshots are rare.
         """
         assert self._attribute_state is not None
         self._safe_points += 1
