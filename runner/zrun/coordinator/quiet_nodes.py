@@ -45,8 +45,8 @@ class QuietNodes:
         """Return the nodes that are disconnected, or have been silent for half (ABSENT) of the shortest lease."""
         cluster = self.cluster
         absent_s = ABSENT * min((IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.live.values())))
-        # If this process has itself stalled that long, it has heard no node. Mark all as absent until now, so that the
-        # review of leases does not take any of them for a witness of that time.
+        # A node that stayed in contact can prove, by a pause in its collectives, that another has stopped training.
+        # But if this process has itself stalled, no node was in contact. `absent_at` rules out proofs from that time.
         if since_sweep_s >= absent_s:
             for node_entry in cluster.table.nodes.values():
                 node_entry.absent_at = silence_now

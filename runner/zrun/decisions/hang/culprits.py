@@ -1,7 +1,14 @@
 """Splits the ranks of a stalled job into the culprits and the ranks that only wait for them.
 
-If ranks 0 to 2 are inside their 17th collective, and rank 3 has entered only 16, the culprit is rank 3. That count is
-`coll_seq` in a rank's `row`, its latest heartbeat.
+A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered. Say that rank 0
+is `inside` all_reduce #17. The diagnosis then depends on rank 1:
+
+    rank 1                  kind                     culprits
+    has left #16            not-arrived              rank 1
+    is still in #16         behind                   rank 1
+    is in all_reduce #17    stalled-in-collective    both
+    is in broadcast #17     mismatched               both
+    has left #17            inconclusive             both
 
 The functions are stateless. stall_checks.py decides whether a stall has lasted long enough to report.
 """
@@ -19,7 +26,8 @@ from zrun.decisions.hang.wait_graph import find_wait_cause
 
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Split the live ranks into culprits and those that wait for them, by the best evidence that there is."""
-    # The wait graph follows who waits for whom across process groups. It needs every rank's positions in its groups.
+    # The wait graph follows who waits for whom across process groups. It needs every rank to have its collectives
+    # `recorded`, and to have reported its `standings`, which are its positions in its groups.
     recorded = all(observed.recorded for observed in live_ranks)
     cause = None
     if recorded and all(observed.standings for observed in live_ranks):
@@ -31,10 +39,10 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         return _diagnose_point_to_point(live_ranks)
     if cause is not None:
         culprits = [observed for observed in live_ranks if observed.rank in cause.culprits]
-        diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
+        diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)  # all the others wait
         return replace(diagnosis, certain=cause.certain, sides=cause.sides)
 
-    # Ranks that take steps without any collective wait for nobody, so each is judged by its own limit.
+    # Ranks that take steps without any collective wait for nobody, so blame those that are `over` their time limit.
     are_independent = recorded and all(observed.row.step and not observed.row.coll_seq for observed in live_ranks)
     if are_independent:
         culprits = [observed for observed in live_ranks if observed.over] or list(live_ranks)

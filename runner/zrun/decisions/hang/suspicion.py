@@ -98,12 +98,17 @@ def build_suspicion(
     confidence: str = PROVED,
     **fields: object,
 ) -> Suspicion:
-    """Turn a diagnosis into a suspicion and its event. `fields` replace those of the event."""
+    """Turn a diagnosis into a suspicion and its event.
+
+    `text` is the summary for the user, and `because` has the reasons. `fields` replace those of the event.
+    """
     first = diagnosis.culprits[0]
     ranks = [observed.rank for observed in diagnosis.culprits]
     on_device = any(observed.device_stalled and observed.row.state != "T" for observed in diagnosis.culprits)
-    # The host of a stalled GPU has run ahead to a later batch. In a deadlock or mismatch with several candidates,
-    # the first rank is an arbitrary one.
+
+    # The event names the first culprit's batch and node, unless that would mislead. The host of a stalled GPU has run
+    # ahead to a later batch. If the diagnosis is `ambiguous`, its culprits are only candidates, so in a deadlock or
+    # mismatch (only those have `sides`) the first is an arbitrary one.
     batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
     # For a mismatch, leave out the reasons that the text already gives.
     if diagnosis.kind == "mismatched":
@@ -126,7 +131,8 @@ def build_suspicion(
         ambiguous=diagnosis.ambiguous,
         on_device=on_device,
         timeout_s=context.collective.seconds,
-        # A rank `is_held` if it is in a blocking collective or a meeting, and so runs none of the script's code.
+        # Whether a culprit stalls in the script's own code. The `free` culprits seem to wait for no collective or
+        # device, but one that `is_held`, in a blocking call or a meeting, still runs none of that code.
         own_code=not context.session and any(not observed.is_held for observed in diagnosis.free),
         sides=list(diagnosis.sides),
     )

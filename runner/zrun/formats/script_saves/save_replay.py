@@ -37,7 +37,14 @@ class _Replay:
     """Builds the saves from the ledger, one entry at a time.
 
     Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, it is
-    *released*: it leaves its owner's `files`. That damages the owner, unless the owner itself has done it.
+    *released*: it leaves its owner's `files`. This is what becomes of the save of step 20:
+
+        entry                         `files`, which it has now   `layout`, which it had when complete   `lost`
+        step 20 writes a.pt, b.pt     a.pt, b.pt                  a.pt, b.pt
+        step 20 removes b.pt          a.pt                        a.pt
+        step 30 writes a.pt                                       a.pt                                   a.pt
+
+    A save that has lost a file with training state is damaged.
     """
 
     def __init__(self, world_sizes: dict[int, int | None]) -> None:
@@ -81,9 +88,9 @@ class _Replay:
         self._owners[path] = save
         save.files[path] = Kind(entry["kind"])
         save.layout.add(path)
-        if entry.get("holds") is not None:
+        if entry.get("holds") is not None:  # zrun has seen whether it has weights or an optimizer's state
             save.holds[path] = Holds(entry["holds"])
-        if save_of(entry) is None:
+        if save_of(entry) is None:  # it may have been written in the background, with another step's weights
             save.foreground = False
         if entry.get("new"):
             save.created.add(path)
