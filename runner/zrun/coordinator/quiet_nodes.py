@@ -86,25 +86,31 @@ class QuietNodes:
             if silence_now - node_entry.renewed < job.spec.restart.lease_s:
                 continue  # the agent is stalled, but its shim is renewing the lease
 
-            closed_for_s = silence_now - node_entry.closed if node_entry.closed is not None else 0.0
-            # NodeGone takes the node out of `journaled.heard`, so that it is emitted once.
-            if closed_for_s >= RETURN_S and node_entry.node in job.journaled.heard:
-                cluster.record_progress(job)
-                cluster.emit(
-                    job.id,
-                    NodeGone(node_entry.node, node_entry.boot, node_entry.closed_because or "its connection ended"),
-                )
+            self._tell_if_disconnected(job, node_entry, silence_now)
+            self._tell_if_lease_expired(job, node_entry, silence_now)
 
-            has_lease_expired = silence_now - node_entry.heard >= job.spec.restart.lease_s
-            if has_lease_expired and node_entry.node not in job.journaled.silent:
-                meaning = self._classify_silence(job, node_entry, silence_now)
-                if meaning is not Silence.UNCLEAR:
-                    cluster.record_progress(job)
-                    together = meaning is Silence.TOGETHER
-                    cluster.emit(
-                        job.id,
-                        NodeSilent(node_entry.node, node_entry.boot, together, is_closed=node_entry.closed is not None),
-                    )
+    def _tell_if_disconnected(self, job: JobRecord, node_entry: NodeEntry, silence_now: float) -> None:
+        closed_for_s = silence_now - node_entry.closed if node_entry.closed is not None else 0.0
+        # NodeGone takes the node out of `journaled.heard`, so that it is emitted once.
+        if closed_for_s >= RETURN_S and node_entry.node in job.journaled.heard:
+            self.cluster.record_progress(job)
+            self.cluster.emit(
+                job.id,
+                NodeGone(node_entry.node, node_entry.boot, node_entry.closed_because or "its connection ended"),
+            )
+
+    def _tell_if_lease_expired(self, job: JobRecord, node_entry: NodeEntry, silence_now: float) -> None:
+        has_lease_expired = silence_now - node_entry.heard >= job.spec.restart.lease_s
+        if not has_lease_expired or node_entry.node in job.journaled.silent:
+            return
+        meaning = self._classify_silence(job, node_entry, silence_now)
+        if meaning is Silence.UNCLEAR:
+            return
+
+        self.cluster.record_progress(job)
+        together = meaning is Silence.TOGETHER
+        is_closed = node_entry.closed is not None
+        self.cluster.emit(job.id, NodeSilent(node_entry.node, node_entry.boot, together, is_closed=is_closed))
 
     def _classify_silence(self, job: JobRecord, node_entry: NodeEntry, silence_now: float) -> Silence:
         """Classify a node's expired lease by the latest contact with any other node of its attempt.

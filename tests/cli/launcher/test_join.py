@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from zrun.agent.node_command import NodeCommand
-from zrun.cli.launcher import first_node, join
+from zrun.cli.launcher import first_node, join, joined_agent
 from zrun.cli.main import main
 from zrun.client import registry
 from zrun.client.lookup import read_address, read_token
@@ -28,7 +28,7 @@ def folder(tmp_path, monkeypatch):
     ("submitted", "place", "kept"), [("at noon", ".", True), ("later", ".", False), ("at noon", "deleted", False)]
 )
 def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeypatch, submitted, place, kept):
-    monkeypatch.setattr(join, "_HEALTH_S", 0.0)
+    monkeypatch.setattr(joined_agent, "_HEALTH_S", 0.0)
     monkeypatch.setattr(first_node.FirstNodeJob, "is_live", lambda _: False)
     old = first_node.FirstNodeJob(folder.job, "http://first:1", "old", folder.root, "at noon")
     new, ended = first_node.FirstNodeJob(folder.job, "http://first:2", "new", folder.root, submitted), []
@@ -36,7 +36,8 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
     old.publish(folder)
     command = NodeCommand(folder.root)
-    join._follow(agent, command, old, (RunFolder(folder.root / place),), display, signals, frozenset(), lambda: new)
+    folders = (RunFolder(folder.root / place),)
+    joined_agent.JoinedAgent(agent, command, old, folders, lambda: new).follow(display, signals)
     assert command.is_replaced() is not kept
     known = new if kept else old
     assert (read_address(folder), read_token(folder), not ended) == (known.address, known.token, kept)

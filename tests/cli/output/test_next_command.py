@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from zrun.cli.commands.running import torchrun_form
-from zrun.cli.launcher.follow import Viewer
+from zrun.cli.launcher.ending import print_verdict
 from zrun.cli.main import main
+from zrun.cli.output.display import Display
 from zrun.client.lookup import Target
 from zrun.core.resume_advice import repeat_command
 from zrun.decisions.views.decoding import decode_status
@@ -47,7 +48,7 @@ def next_line(spec_of, make_run, capsys):
         folder = make_run(JOB, state="STOPPED")
         folder.spec_json.write_text(json.dumps(spec_to_dict(spec_of(command))))
         verdict = decode_status({"job": JOB, "state": "STOPPED", "hint": hint})
-        Viewer(Target(JOB, "train", folder), owner=True)._print_verdict(verdict)
+        print_verdict(Target(JOB, "train", folder), verdict, Display())
         return capsys.readouterr().err.partition("  next      ")[2].strip()
 
     return next_line

@@ -46,7 +46,7 @@ class FrameworkCheckpoints:
         resume_from, resume_elsewhere   every rank learns the choice: the framework's checkpoint, or zrun's state
         track_model                     the framework has loaded its checkpoint, and its loop starts
         saving                          surrounds each checkpoint that the framework writes
-        finish, close                   the call is over
+        finish, call_failed, close      the call is over
     """
 
     def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
@@ -77,7 +77,14 @@ class FrameworkCheckpoints:
         self._saves = FrameworkSaveLog(self._rank, self._guard, self._identity, self._catalog, checkpoints)
 
         self._chosen: Entry | None = None
-        """The ledger's entry for the checkpoint that the framework is to load."""
+        """The ledger's entry for the checkpoint that the framework is to load. Besides its "path", it has:
+
+        "flags"       settings such as `requires_grad`, which the checkpoint omits and zrun restores
+        "unsaved"     the names of changed buffers and per-rank values that it omits
+        "omitted"     the names of other changed objects that it omits
+        "lacks"       what else an exact resume would need
+        "finished"    whether its training had run to its end
+        """
         self._is_loading = False
         """True from the choice until the loop starts. An error in that time is blamed on the chosen checkpoint."""
         self._has_chosen_source = False
@@ -214,13 +221,6 @@ class FrameworkCheckpoints:
             advice = "Not every node sees it. Save to a shared directory, or set a shorter checkpoint.every."
             self._tracker.resumption.not_resumed(unused_path, advice if unshared else "")
 
-    def call_failed(self, error: Exception) -> None:
-        """Note that the call of `train()` or `fit()` has raised, which may be due to the chosen checkpoint."""
-        if self._is_loading and self._chosen is not None:
-            failed_loads.record(self._chosen["path"], error)
-        if self.on_failure is not None:
-            self.on_failure(error)
-
     def _report_inexact_resume(self) -> None:
         if self._chosen and self._chosen["lacks"]:
             self._rank.report_risk(
@@ -229,6 +229,8 @@ class FrameworkCheckpoints:
                 "zrun's own state holds them, but none was left or it was much older. To keep a newer one on disk, set "
                 "checkpoint.keep.last=1 and a shorter checkpoint.every.",
             )
+
+    # The start of the training loop
 
     def track_model(self, create_changes: Callable[[], ModelChanges], optimizers: Iterable[Any]) -> None:
         """Call when the training loop starts. Restores the module flags, and reports tensors that were not saved."""
@@ -299,6 +301,15 @@ class FrameworkCheckpoints:
         if self.locate is not None:
             fields["samples"] = self._guard.wrap(self.locate)()
         return fields
+
+    # The end of the call
+
+    def call_failed(self, error: Exception) -> None:
+        """Note that the call of `train()` or `fit()` has raised, which may be due to the chosen checkpoint."""
+        if self._is_loading and self._chosen is not None:
+            failed_loads.record(self._chosen["path"], error)
+        if self.on_failure is not None:
+            self.on_failure(error)
 
     def finish(self) -> None:
         self._guard.wrap(self._saves.delete_superseded_extras)()

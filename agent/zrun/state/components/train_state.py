@@ -212,12 +212,14 @@ class TrainState:
             shards += model_shards(component, model)
             values[component] = {"aliases": model.aliases, **self._initial.changed(component, model)}
 
+        # An engine may keep master weights and further state outside the optimizers.
         omission_reasons += self._optimizer_set().save(shards, values)
         shards += self._engines.master_shards()
         for path, adapter in self._engines.adapters.items():
             if engine_state := adapter.state_dict():
                 flatten_into(f"engine/{path}", engine_state, shards, values)
 
+        # A module's state_dict() would not bring back its non-persistent buffers, its eval mode or its casts.
         for component, model in self._all_modules().items():
             self._module_extras[component].save(component, model, shards, values)
             if component in self._own_dtypes and (cast := self._own_dtypes[component].changed(model)):
@@ -270,6 +272,73 @@ class TrainState:
             trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}
             shards += model_shards(component, model, without=trained)
         return shards
+
+    # Restoring
+
+    def load(self, source: CheckpointReader, skip: frozenset[str] = frozenset()) -> None:
+        """Load the state in place, except the components and tensors in `skip`.
+
+        Raises CheckpointError or OSError. The state is then partly loaded and must be reloaded from another source.
+        """
+        models = self._reindex()
+        self._engines.apply_casts()
+        source.model_device = self._model_device()
+
+        for component, model in models.items():
+            if component not in skip:
+                self._load_model(component, model, source, skip)
+        self._engines.load_masters(source, skip)
+        self._optimizer_set().load(source, skip)
+        for name, stateful in self.stateful.items():
+            if name not in skip:
+                self._load_stateful(name, stateful, source, skip)
+        self._read_deferred(source, skip)
+
+    def _load_model(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
+        self._initial.adopt(component, model, source, skip)  # repeats the casts and resizes of the training
+        load_tensors(component, model, source, skip)
+        custom = [state for state in custom_modules(component, model) if state.key in source.values]
+        for state in custom:
+            state.load(source, tensors_of(component, model))
+        if custom:  # the round trip through state_dict() may be lossy, for example if it casts to half precision
+            self._indexes[component] = index_module(self.models[component])
+            load_tensors(component, self._indexes[component], source, skip)
+
+    def _load_stateful(self, name: str, stateful: Any, source: CheckpointReader, skip: frozenset[str]) -> None:
+        if isinstance(stateful, nn.Module) and f"kind/{name}" not in source.values:
+            # Older versions saved every extra module like a model.
+            load_tensors(name, index_module(stateful), source, skip)
+            return
+        if name in self._own_dtypes:
+            self._own_dtypes[name].load(index_module(stateful), source.values.get(f"dtypes/{name}", {}))
+        stateful.load_state_dict(decode(source.values[name], _make_tensor_reader(name, stateful, source)))
+
+    def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        """Read the state of engines, modules and the sampler into `_deferred`, without applying it yet."""
+        self._deferred = []
+        read = partial(placement.read, source)
+        for path, adapter in self._engines.adapters.items():
+            if path.partition("/")[0] not in skip and (engine_state := source.values.get(f"engine/{path}")) is not None:
+                self._deferred.append(partial(adapter.load_state_dict, decode(engine_state, read)))
+        for component, model in self._all_modules().items():
+            if component not in skip:
+                self._deferred += self._module_extras[component].read(component, model, source)
+        if self._sampling_loader is not None and SAMPLER in source.values:
+            saved = decode(source.values[SAMPLER], read)
+            self._deferred.append(partial(self._sampling_loader.load_sampler_state, saved))
+
+    def resume(self, source: CheckpointReader) -> list[str]:
+        """Finish a load: restore DDP's buckets, run the deferred actions, and last restore the generators.
+
+        All ranks must call this. Returns warnings about state that could not be restored.
+        """
+        warnings = [text for ddp in self._ddp for text in ddp.resume(source)]
+        self._requires_grad.load(self.parameters(), source)
+        while self._deferred:
+            self._deferred.pop()()
+        for adapter in self._engines.adapters.values():
+            adapter.after_load()
+        return warnings + (self._streams.resume(source) if self._streams else [])
 
     # Describing the state
 
@@ -347,73 +416,6 @@ class TrainState:
                 if is_lazy(tensor)
             ),
         )
-
-    # Restoring
-
-    def load(self, source: CheckpointReader, skip: frozenset[str] = frozenset()) -> None:
-        """Load the state in place, except the components and tensors in `skip`.
-
-        Raises CheckpointError or OSError. The state is then partly loaded and must be reloaded from another source.
-        """
-        models = self._reindex()
-        self._engines.apply_casts()
-        source.model_device = self._model_device()
-
-        for component, model in models.items():
-            if component not in skip:
-                self._load_model(component, model, source, skip)
-        self._engines.load_masters(source, skip)
-        self._optimizer_set().load(source, skip)
-        for name, stateful in self.stateful.items():
-            if name not in skip:
-                self._load_stateful(name, stateful, source, skip)
-        self._read_deferred(source, skip)
-
-    def _load_model(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: frozenset[str]) -> None:
-        self._initial.adopt(component, model, source, skip)  # repeats the casts and resizes of the training
-        load_tensors(component, model, source, skip)
-        custom = [state for state in custom_modules(component, model) if state.key in source.values]
-        for state in custom:
-            state.load(source, tensors_of(component, model))
-        if custom:  # the round trip through state_dict() may be lossy, for example if it casts to half precision
-            self._indexes[component] = index_module(self.models[component])
-            load_tensors(component, self._indexes[component], source, skip)
-
-    def _load_stateful(self, name: str, stateful: Any, source: CheckpointReader, skip: frozenset[str]) -> None:
-        if isinstance(stateful, nn.Module) and f"kind/{name}" not in source.values:
-            # Older versions saved every extra module like a model.
-            load_tensors(name, index_module(stateful), source, skip)
-            return
-        if name in self._own_dtypes:
-            self._own_dtypes[name].load(index_module(stateful), source.values.get(f"dtypes/{name}", {}))
-        stateful.load_state_dict(decode(source.values[name], _make_tensor_reader(name, stateful, source)))
-
-    def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:
-        """Read the state of engines, modules and the sampler into `_deferred`, without applying it yet."""
-        self._deferred = []
-        read = partial(placement.read, source)
-        for path, adapter in self._engines.adapters.items():
-            if path.partition("/")[0] not in skip and (engine_state := source.values.get(f"engine/{path}")) is not None:
-                self._deferred.append(partial(adapter.load_state_dict, decode(engine_state, read)))
-        for component, model in self._all_modules().items():
-            if component not in skip:
-                self._deferred += self._module_extras[component].read(component, model, source)
-        if self._sampling_loader is not None and SAMPLER in source.values:
-            saved = decode(source.values[SAMPLER], read)
-            self._deferred.append(partial(self._sampling_loader.load_sampler_state, saved))
-
-    def resume(self, source: CheckpointReader) -> list[str]:
-        """Finish a load: restore DDP's buckets, run the deferred actions, and last restore the generators.
-
-        All ranks must call this. Returns warnings about state that could not be restored.
-        """
-        warnings = [text for ddp in self._ddp for text in ddp.resume(source)]
-        self._requires_grad.load(self.parameters(), source)
-        while self._deferred:
-            self._deferred.pop()()
-        for adapter in self._engines.adapters.values():
-            adapter.after_load()
-        return warnings + (self._streams.resume(source) if self._streams else [])
 
 
 def _by_name(kind: str, components: Any) -> dict[str, Any]:

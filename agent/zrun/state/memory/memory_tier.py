@@ -133,6 +133,8 @@ class MemoryTier:
         Any other restored step soon gets one, so that another fault does not lose it. That includes a step in the
         memory of several nodes, because only the current attempt's snapshots are *mirrored* to another node.
         """
+
+        # Lending a slot to a checkpoint
         self._lends_to_saves = context.settings.memory_every == "auto"
         """Whether a checkpoint borrows the snapshot of its step, instead of making its own copy.
 
@@ -141,6 +143,7 @@ class MemoryTier:
         self._postponed_at: float | None = None
         """Since when a snapshot has been waiting for a lent slot."""
 
+        # Freeing the slots from another thread, when the node runs short of memory
         self._slots_lock = threading.RLock()
         """Held while the slots are written, discarded or freed. Those that hold `_captured` are never freed."""
         self._slots_allocated = False
@@ -173,30 +176,10 @@ class MemoryTier:
         """Return whether `step_done` has anything to do. If not, the caller may skip it."""
         return self.is_due(step) or self._overlap.is_on
 
-    def checkpoint_lead_s(self, step: int) -> float:
-        """Return how many seconds early a checkpoint should come, to use the snapshot of `step`. Equal on all ranks."""
-        return self._cadence.checkpoint_lead_s(step)
-
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
         if self._captured is None and progress.step != self._inherited_step:
             self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
-
-    def before_checkpoint(
-        self, progress: Progress, *, accumulating: bool
-    ) -> tuple[CapturedState | None, HostCopy | None]:
-        """Return what the save of the step just done can reuse from its snapshot. Collective.
-
-        No save may be in flight.
-        """
-        self._snapshots.lent()  # called for its effect: it takes back the slot of a save that has ended
-        if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
-            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
-        self._overlap.cancel_timing()  # the save's time would count as the snapshot's cost
-        if self._captured is None or not self._lends_to_saves:
-            return self._captured, None
-        # The slot stays lent as long as the function returns True, that is while the save is running.
-        return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
 
     def before_step(self) -> None:
         """Training continues, so the capture of the previous step is out of date."""
@@ -268,17 +251,6 @@ class MemoryTier:
 
         return readiness
 
-    def _postpone_for_save(self, step: int, measured: Measurements) -> None:
-        """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
-        self._cadence.postponed(step, measured)
-        self._postponed_at = self._postponed_at or time.perf_counter()
-        if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
-            if measured.node_bytes <= staging_limit():  # there is memory for a save's own copy
-                self._lends_to_saves = False
-            if self._checkpoints.consensus.rank == 0:
-                reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
-                self._warn_once(reason, kind="delay")
-
     def _capture_and_copy(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
         """Confirm the previous snapshot, capture the state, and copy it if every rank has its slot. Collective."""
         cadence = self._cadence
@@ -301,12 +273,9 @@ class MemoryTier:
         if self._lends_to_saves:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
-        # Usually `_copy` has begun to prepare this slot after the previous snapshot. For the first snapshot, or after a
-        # failed one, that begins only now that the capture shows the size. Under `auto`, the cadence declines while
-        # any rank is still allocating, and a later call finds the slot ready.
         if not is_previous_sealed:
-            self._guard.wrap(lambda: self._allocate_slot(state, find_omitted()))()
-            slowest_slot = SlotState(max(checkpoints.consensus.numbers(int(self._preparation.state))))
+            slowest_slot = self._prepare_first_slot(state, find_omitted)
+            # Under `auto`, the cadence declines while any rank is still allocating. A later call finds the slot ready.
             if not cadence.allows(progress.step, replace(measured, slot=slowest_slot), occasion):
                 return
 
@@ -318,6 +287,15 @@ class MemoryTier:
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         """Return the frozen shards that the snapshot leaves out."""
         return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
+
+    def _prepare_first_slot(self, state: CapturedState, find_omitted: Callable[[], Mapping[int, str]]) -> SlotState:
+        """Begin to allocate the slot of the first snapshot, or of one after a failure. Collective.
+
+        Usually `_copy` has done that after the previous snapshot. Here it had to wait until the capture showed the
+        size. Return how far the slowest rank has got.
+        """
+        self._guard.wrap(lambda: self._allocate_slot(state, find_omitted()))()
+        return SlotState(max(self._checkpoints.consensus.numbers(int(self._preparation.state))))
 
     def _allocate_slot(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
         self._preparation.stop()
@@ -353,6 +331,39 @@ class MemoryTier:
         if kind not in self._warned:
             self._warned.add(kind)
             self._context.warn(f"no snapshot could be taken in memory, so a restart may repeat more steps: {reason}")
+
+    # Lending a slot to a checkpoint
+
+    def checkpoint_lead_s(self, step: int) -> float:
+        """Return how many seconds early a checkpoint should come, to use the snapshot of `step`. Equal on all ranks."""
+        return self._cadence.checkpoint_lead_s(step)
+
+    def before_checkpoint(
+        self, progress: Progress, *, accumulating: bool
+    ) -> tuple[CapturedState | None, HostCopy | None]:
+        """Return what the save of the step just done can reuse from its snapshot. Collective.
+
+        No save may be in flight.
+        """
+        self._snapshots.lent()  # called for its effect: it takes back the slot of a save that has ended
+        if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
+            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
+        self._overlap.cancel_timing()  # the save's time would count as the snapshot's cost
+        if self._captured is None or not self._lends_to_saves:
+            return self._captured, None
+        # The slot stays lent as long as the function returns True, that is while the save is running.
+        return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
+
+    def _postpone_for_save(self, step: int, measured: Measurements) -> None:
+        """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
+        self._cadence.postponed(step, measured)
+        self._postponed_at = self._postponed_at or time.perf_counter()
+        if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
+            if measured.node_bytes <= staging_limit():  # there is memory for a save's own copy
+                self._lends_to_saves = False
+            if self._checkpoints.consensus.rank == 0:
+                reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
+                self._warn_once(reason, kind="delay")
 
     # Giving up the slots
 

@@ -66,6 +66,7 @@ class Cache:
         self._guard = Guard.calling(self._warn_of_error)
         self._contents = CacheContents(context, self._directory, self._guard, may_delete=self._enabled)
 
+        # A timed checkpoint needs both enough free space by measurement and a disk that no write has found full.
         self._has_free_space = True
         """Whether the last measurement of the disk has found enough room."""
         self._needed_copies = 0
@@ -195,10 +196,14 @@ class Cache:
 
         with self._guard:
             frozen_store.remove_unused(self._directory)
-            for checkpoint in scan(self._directory, tensors=False):
-                if added := find_added(checkpoint.path):
-                    self._context.say(f"{checkpoint.path} stays after the job, because {describe_added(added)}")
+            self._announce_kept()
         self._context.note(RankEventKind.DISPOSABLE, pruned=disposable)
+
+    def _announce_kept(self) -> None:
+        """Name the checkpoints that will not be deleted, because someone has added files to them."""
+        for checkpoint in scan(self._directory, tensors=False):
+            if added := find_added(checkpoint.path):
+                self._context.say(f"{checkpoint.path} stays after the job, because {describe_added(added)}")
 
     def _last_save(self) -> Successor:
         """Return the framework's checkpoint of the last step, as the successor that justifies deleting the cache.

@@ -29,6 +29,11 @@ class _Failure(NamedTuple):
     reason: str
     may_be_transient: bool
 
+    @property
+    def is_of_device(self) -> bool:
+        """Whether a device has failed. One that has only run out of memory does not count."""
+        return device_error_code(self.reason) not in {None, ErrorCode.DEVICE_OOM}
+
 
 class SnapshotRestorer:
     """One restore from memory. All ranks must create it and call its methods.
@@ -56,12 +61,11 @@ class SnapshotRestorer:
         Raises FrozenMissingError on every rank if omitted tensors cannot be found, unless that change is `allowed`.
         """
         for (key, is_local), snapshot in self._search.candidates(directory):
-            # `_try_load` is collective, so a rank calls it even if its snapshot is incomplete. It then fails on all.
+            # A load is collective, so a rank joins it even if its snapshot is incomplete. It then fails on all.
             failure = self._try_load(snapshot, train_state, fingerprint, allowed)
             if failure is not None and failure.may_be_transient:
                 failure = self._try_load(snapshot, train_state, fingerprint, allowed)
-            # A failing device ends the attempt, instead of causing a fall-back to an older step.
-            if failure is not None and device_error_code(failure.reason) not in {None, ErrorCode.DEVICE_OOM}:
+            if failure is not None and failure.is_of_device:  # end the attempt, rather than use an older step
                 raise LoadError(f"the snapshot of step {key.step} could not be loaded: {failure.reason}")
 
             if isinstance(snapshot, str):  # the normal result of a fault in the middle of a step or of a snapshot
@@ -71,6 +75,7 @@ class SnapshotRestorer:
             else:
                 with self._reader(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
+                # `own` says whether the job also has a checkpoint of its own on disk.
                 return RestoreResult(
                     progress, None, tier="memory" if is_local else "peer", own=self._search.has_checkpoint
                 )
@@ -97,7 +102,10 @@ class SnapshotRestorer:
             return _Failure(reason, may_be_transient=False)
         if isinstance(snapshot, str):
             return _Failure(snapshot, may_be_transient=False)
+        return self._load(snapshot, train_state, allowed)
 
+    def _load(self, snapshot: Snapshot, train_state: TrainState, allowed: Collection[str]) -> _Failure | None:
+        """Overwrite the training state with the snapshot. If that fails on one rank, all return the failure."""
         own_failure = None
         may_be_transient = False
         self.overwritten = True

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.cli.launcher.debug_console import DebugConsole
+from zrun.cli.launcher.ending import find_better_hint, print_verdict
 from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.launcher.polling import CoordinatorPoller
 from zrun.cli.launcher.stopping import JobStopper
@@ -26,23 +27,21 @@ from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.state_lines import StateLines
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.cli.output.verdict import format_ending, own_status
-from zrun.client.disk_use import is_deleted, without_deleted
+from zrun.cli.output.verdict import own_status
+from zrun.client.disk_use import without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
-from zrun.client.stored import read_spec, read_supervisor
+from zrun.client.stored import read_supervisor
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
 from zrun.core.host.warning_signals import WARNINGS
-from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, FaultClass, JobState
-from zrun.decisions.views.decoding import StatusView, decode_status, last_incident
-from zrun.launch import command_record
+from zrun.core.states import FINAL, JobState
+from zrun.decisions.views.decoding import StatusView, decode_status
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
-from zrun.launch.supervisor import backend, pid1
+from zrun.launch.supervisor import pid1
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.start import StartedSupervisor, wait_for_coordinator, wait_for_end
 from zrun.launch.task_signals import TaskSignals
@@ -65,6 +64,8 @@ class Viewer:
 
     target: Target
     owner: bool
+
+    # What signals do
     preempt_signals: frozenset[int] = frozenset({signal.SIGTERM})
     passed_signals: frozenset[int] = frozenset()
     """Further signals that end the job. If zrun does not save for the script, it gets that signal and not SIGTERM."""
@@ -72,6 +73,8 @@ class Viewer:
     """Set if the script is a task of srun."""
     term_stops: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
+
+    # Where the job runs, and how it is started and shown
     outside_allocation: bool = False
     """The job runs in a Slurm allocation, and this viewer outside it. It asks Slurm if the coordinator is silent."""
     as_json: bool = False
@@ -220,15 +223,18 @@ class Viewer:
                 continue
 
             status = decode_status(status_json)
-            self._stopper.update(status)
-            if self.task is not None:
-                self.task.update(status)
-            self._show(status, now)
-            if self.owner:
-                self._stopper.look_for_stop_file(status, now)
-            self._stop_if_nodes_cannot_join(status, now)
+            self._on_status(status, now)
             if status["state"] in FINAL:
                 return self._end(status_json, signals)
+
+    def _on_status(self, status: StatusView, now: float) -> None:
+        self._stopper.update(status)
+        if self.task is not None:
+            self.task.update(status)
+        self._show(status, now)
+        if self.owner:
+            self._stopper.look_for_stop_file(status, now)
+        self._stop_if_nodes_cannot_join(status, now)
 
     def _stop_if_nodes_cannot_join(self, status: StatusView, now: float) -> None:
         watch = self.join_watch if status["state"] == JobState.PENDING else None
@@ -297,23 +303,17 @@ class Viewer:
 
     def _end(self, answer: dict[str, Any], signals: SignalQueue) -> int:
         """Print the remaining output and the verdict, and wait for our supervisor to exit."""
-        deadline = time.monotonic() + DRAIN_S
-        time.sleep(0.1)
-        while self._display.show_new_lines() and time.monotonic() < deadline:
-            time.sleep(0.1)
-        while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
-            time.sleep(0.1)
-
+        self._drain_output()
         verdict_json = without_deleted(self._poller.final_verdict() or answer, self.target.folder)
         verdict = decode_status(verdict_json)
         self._display.progress.clear()
 
-        if (hint := self._find_better_hint(verdict)) is not None:
+        if (hint := find_better_hint(self.target, verdict)) is not None:
             verdict["hint"] = hint
             verdict_json = verdict_json | {"hint": hint}
 
         if self.gives_way is None or not self.gives_way():
-            self._print_verdict(verdict)
+            print_verdict(self.target, verdict, self._display)
             if self.as_json:
                 console.put_json(verdict_json)
 
@@ -323,19 +323,19 @@ class Viewer:
         code = self._exit_code(verdict)
         return code if self.streams is None else self.streams.finish(code, signals)
 
-    def _find_better_hint(self, verdict: StatusView) -> str | None:
-        """Return how to resume a preempted job, if the run directory shows that the verdict's hint does not apply."""
-        folder = self.target.folder
-        if folder is None or verdict["state"] != JobState.PREEMPTED:
-            return None
+    def _drain_output(self) -> None:
+        """Print the ranks' last lines, and give the supervisor time to restore a deleted verdict."""
+        deadline = time.monotonic() + DRAIN_S
+        time.sleep(0.1)
+        while self._display.show_new_lines() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        while self._awaits_restored_verdict() and time.monotonic() < deadline + RESTORE_S:
+            time.sleep(0.1)
 
-        record = command_record.read(folder.root)
-        if backend.read(folder).is_slurm_job_file:
-            return "the job resumes by itself if Slurm requeues it; otherwise submit it again"
-        # If another run has the same command, repeating that would not say which to resume. The hint names the job.
-        if record is not None and record.has_twin:
-            return repeat_command(self.target.job, len(verdict["nodes"]))
-        return None
+    def _awaits_restored_verdict(self) -> bool:
+        """Whether verdict.json is still to be restored. The script may have deleted the run directory at its end."""
+        alive = self._supervisor is not None and self._supervisor.poll() is None
+        return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
 
     def _end_supervisor(self, folder: RunFolder) -> None:
         """Send SIGTERM to the supervisor, which stays until the verdict has been read, and wait for its exit."""
@@ -346,25 +346,6 @@ class Viewer:
         wait_for_end(folder)
         if self._supervisor is not None:
             self._supervisor.poll()
-
-    def _print_verdict(self, verdict: StatusView) -> None:
-        folder = self.target.folder
-        torchrun = read_spec(folder)["torchrun"]
-        command = torchrun["options"].get(TYPED, "") if torchrun else ""
-        if folder is None:
-            lines = format_ending(verdict, f"zrun logs {self.target.job}", command)
-        else:
-            lines = format_ending(verdict, str(folder.root), command, is_deleted)
-        node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
-        if node_fault and (error := self.target.crash_loop()):
-            lines.insert(1, f"  cause     {console.one_line(error)}")  # a crashed agent cannot report its own error
-        for index, text in enumerate(lines):
-            self._display.say(text, None if index else console.STATE_STYLE.get(verdict["state"]))
-
-    def _awaits_restored_verdict(self) -> bool:
-        """Whether verdict.json is still to be restored. The script may have deleted the run directory at its end."""
-        alive = self._supervisor is not None and self._supervisor.poll() is None
-        return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
 
     def _exit_code(self, verdict: StatusView) -> int:
         if self._stopper.interrupts and verdict["state"] != JobState.SUCCEEDED:

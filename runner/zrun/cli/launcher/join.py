@@ -1,7 +1,7 @@
 """A torchrun-style command on any node but the first: joins its coordinator, and exits with the job's code.
 
-`join` waits until the first node has a live job. `_serve` then starts this node's agent, and `_follow` shows the ranks'
-output, passes on signals and checks on the first node until that agent exits.
+`join` waits until the first node has a live job. `_serve` then starts this node's agent, has a JoinedAgent follow it
+until it exits, and works out the exit code.
 
 The agent is a child process, and shares a private folder with this one. There it finds its settings and the address of
 the coordinator, and leaves the job's exit code.
@@ -10,8 +10,6 @@ the coordinator, and leaves the job's exit code.
 import signal
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +17,7 @@ from typing import BinaryIO, Final
 
 from zrun.agent.node_command import NodeCommand
 from zrun.cli.launcher.first_node import FirstNodeJob, find_job, is_shared, wait_for_job
+from zrun.cli.launcher.joined_agent import JoinedAgent
 from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
@@ -28,11 +27,9 @@ from zrun.client.http import Client
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, ZrunError
 from zrun.core.host import atomic_files, private_files
-from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.decisions.job.membership.placement import NPROC
-from zrun.decisions.views.decoding import decode_status
 from zrun.formats.logs.process_log import format_for_display
 from zrun.launch import stop_requests
 from zrun.launch.observer import RunObserver
@@ -46,11 +43,6 @@ from zrun.launch.supervisor.start import last_lines
 from zrun.launch.task_signals import TaskSignals
 from zrun.spec.job import JobSpec
 
-_HEALTH_S: Final = 6.0
-"""The interval between checks on the first node.
-
-Each check may send the agent a SIGINT. The interval is long enough for it to take the second as the order to kill.
-"""
 _TASK_PATIENCE_S: Final = 45.0
 """Under srun, how long a node without ranks waits for a silent first node. Slurm never starts a dead task again."""
 
@@ -139,7 +131,8 @@ def _serve(
             display.streams.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
-        received_signals = _follow(agent, command, job, folders, display, signals, stop_signals, find_live_job, task)
+        joined_agent = JoinedAgent(agent, command, job, folders, find_live_job, stop_signals=stop_signals, task=task)
+        received_signals = joined_agent.follow(display, signals)
 
         job_code = command.read_exit_code()  # None if the agent has not seen the job end
         lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
@@ -212,93 +205,3 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
     with suppress(OSError):
         if not is_shared(folder):
             atomic_files.write_json(folder.verdict, status)
-
-
-def _follow(
-    agent: "subprocess.Popen[bytes]",
-    command: NodeCommand,
-    job: FirstNodeJob,
-    folders: tuple[RunFolder, ...],
-    display: Display,
-    signals: SignalQueue,
-    stop_signals: frozenset[int],
-    find_live_job: Callable[[], FirstNodeJob | None],
-    task: TaskSignals | None = None,
-) -> set[int]:
-    """Show the ranks' output until the agent exits. Return the signals that arrived.
-
-    The `stop_signals` end the job on all nodes. The agent handles the others. `task` is given if this node is a
-    task of srun, whose script may handle Slurm's warning of the time limit itself.
-    """
-    received: set[int] = set()
-    checked_at = time.monotonic()
-    missed_checks = 0
-    while agent.poll() is None:
-        for number in signals.wait(0.1):
-            if task is not None and number == signal.SIGTERM:
-                task.pass_on_term()  # a script that has been warned may be waiting for this signal
-            if task is not None and number in WARNINGS:
-                _pass_on_warning(job, task, number)
-            elif number not in stop_signals:
-                agent.send_signal(number)
-            elif not _request_stop(job, number, again=number in received):
-                agent.send_signal(signal.SIGINT)  # the request has failed, so stop at least this node
-            received.add(number)
-        display.show_new_lines()
-
-        # After two failed checks in a row, see whether the first node is back at another address or with a new job.
-        if time.monotonic() - checked_at >= _HEALTH_S:
-            missed_checks = 0 if job.is_live() else missed_checks + 1
-            if missed_checks > 1 and (live_job := find_live_job()) and live_job != job:
-                job = _handle_new_first_node(job, live_job, agent, command, folders)
-            checked_at = time.monotonic()
-    while display.show_new_lines():
-        pass
-    return received
-
-
-def _handle_new_first_node(
-    job: FirstNodeJob,
-    live_job: FirstNodeJob,
-    agent: "subprocess.Popen[bytes]",
-    command: NodeCommand,
-    folders: tuple[RunFolder, ...],
-) -> FirstNodeJob:
-    """React to a first node that answers with `live_job` instead of `job`. Return the one that the agent now serves."""
-    # If only the address or the token has changed, rewrite them. The agent reads them for each connection, so it stays
-    # alive, and with it the snapshots in this node's memory.
-    if (live_job.id, live_job.submitted) == (job.id, job.submitted):
-        with suppress(OSError):  # the script may have deleted the folders
-            live_job.publish(*folders)
-            job = live_job
-            console.say(f"zrun: the first node is back, at {job.address}")
-    if job == live_job:
-        return job
-
-    # The agent cannot go on with its job, so it must end this node's ranks, and exit.
-    if live_job.id == job.id:
-        command.mark_replaced()  # tells the agent that a new first node continues the run
-    agent.send_signal(signal.SIGINT)  # repeated at each check, until the agent stops waiting for a save
-    return job
-
-
-def _pass_on_warning(job: FirstNodeJob, task: TaskSignals, number: int) -> None:
-    """Pass Slurm's warning of the time limit to the script. If it has no handler for the signal, preempt the job."""
-    with suppress(ZrunError), Client(job.address, job.token) as client:  # Slurm warns the first task too
-        task.update(decode_status(client.status(job.id)))
-        request = task.request_for(number) or ("preempt", {})
-        client.send_command(job.id, *request, by=signal.Signals(number).name)
-
-
-def _request_stop(job: FirstNodeJob, number: int, *, again: bool) -> bool:
-    """Ask the coordinator to end the job, and return whether that worked. `again` means a repeated signal."""
-    interrupt = number == signal.SIGINT
-    request = ("stop", {"now": True}) if interrupt and again else stop_requests.passing_on(number)
-    try:
-        with Client(job.address, job.token) as client:
-            client.send_command(job.id, *request)
-    except ZrunError:
-        return False
-    hint = "; press Ctrl-C again to stop immediately" if interrupt and not again else ""
-    console.say(f"zrun: stopping the job on all nodes{hint}")
-    return True

@@ -109,25 +109,9 @@ class HangDetector:
         if any(row.flags & (RowFlag.FAILED | RowFlag.ERROR_REPORT) for row in rows.values()):
             return []  # a rank's failure is already being reported, and it explains why the others wait
 
-        self._observer.update_history(rows, now)
-        names = phase_names or {}
-        # Work out which collective each stalled GPU waits in.
-        positions = resolve_waits(rows, standings or {})
-        unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
-        self._observer.learn(unfinished_rows, resumed_step, names, has_suspicion=self._suspicion is not None)
-        live_ranks = [
-            self._observer.observe(
-                row,
-                now,
-                node=nodes.get(row.rank, ""),
-                own_phase=names.get(row.rank, ""),
-                standings=positions.get(row.rank, ()),
-                stages=self.stages.get(row.rank, ()),
-            )
-            for row in unfinished_rows
-        ]
-        live_ranks = self._observer.adjust_limits(live_ranks, now, others_ended=len(unfinished_rows) < len(rows))
-
+        live_ranks = self._observe_live_ranks(
+            rows, nodes, resumed_step, phase_names=phase_names or {}, standings=standings or {}, now=now
+        )
         events = self._track_suspension(live_ranks, now)
         if self._suspended:
             return events
@@ -138,6 +122,36 @@ class HangDetector:
             suspicion = self._run_checks(rows, live_ranks, nodes, errors or {}, now=now)
             events += self._report(suspicion, {observed.rank: observed for observed in live_ranks}, now)
         return events
+
+    def _observe_live_ranks(
+        self,
+        rows: Mapping[int, RankRow],
+        nodes: Mapping[int, str],
+        resumed_step: int | None,
+        *,
+        phase_names: Mapping[int, str],
+        standings: Mapping[int, Sequence[GroupPosition]],
+        now: float,
+    ) -> list[ObservedRank]:
+        """Learn from the heartbeats. Return each unfinished rank, with its time without progress and its limit."""
+        self._observer.update_history(rows, now)
+        # Work out which collective each stalled GPU waits in.
+        positions = resolve_waits(rows, standings)
+        unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
+        self._observer.learn(unfinished_rows, resumed_step, phase_names, has_suspicion=self._suspicion is not None)
+
+        live_ranks = [
+            self._observer.observe(
+                row,
+                now,
+                node=nodes.get(row.rank, ""),
+                own_phase=phase_names.get(row.rank, ""),
+                standings=positions.get(row.rank, ()),
+                stages=self.stages.get(row.rank, ()),
+            )
+            for row in unfinished_rows
+        ]
+        return self._observer.adjust_limits(live_ranks, now, others_ended=len(unfinished_rows) < len(rows))
 
     def _run_checks(
         self,
@@ -182,8 +196,7 @@ class HangDetector:
         events: list[Suspected | Suspended] = []
         if self._suspicion is not None and self._suspicion.has_progressed(live_ranks):
             events.append(self._withdraw(now))
-        before = self._suspicion
-        if suspicion is not None and (before is None or suspicion.sharper_than(before) or suspicion.changes(before)):
+        if suspicion is not None and (self._suspicion is None or suspicion.replaces(self._suspicion)):
             self._suspicion = suspicion
             self._reported_at = now
             events.append(suspicion.event)

@@ -53,23 +53,24 @@ class Suspicion:
     These are the suspects or, after a collective timeout, the waiting ranks.
     """
 
-    def sharper_than(self, other: "Suspicion") -> bool:
-        """Return whether this suspicion is stronger than `other`: newly timed out or proved, or of fewer ranks."""
-        if self.event.timed_out and not other.event.timed_out:
+    def replaces(self, earlier: "Suspicion") -> bool:
+        """Return whether this suspicion says something new, and so should be reported in the place of `earlier`."""
+        new = self.event
+        old = earlier.event
+        is_stronger = (new.timed_out and not old.timed_out) or (new.provable and not old.provable)
+        has_fewer_suspects = self.culprits < earlier.culprits
+        if is_stronger or has_fewer_suspects:
             return True
-        return (self.event.provable and not other.event.provable) or self.culprits < other.culprits
 
-    def changes(self, other: "Suspicion") -> bool:
-        """Return whether the same suspects changed between busy and idle or slow and stalled.
-
-        A stall that has moved to or from a device or the script's own code also counts, unless `other` is proved.
-        """
-        same_suspects = self.culprits == other.culprits and self.event.provable is other.event.provable
-        slowness_changed = (self.event.kind == "slow") is not (other.event.kind == "slow")
-        moved = (self.event.on_device, self.event.own_code) != (other.event.on_device, other.event.own_code)
-        if moved and not other.event.provable:
+        # For example, a rank that stalled in the script's own code now has a stalled GPU. A proof stands despite that.
+        has_moved = (new.on_device, new.own_code) != (old.on_device, old.own_code)
+        if has_moved and not old.provable:
             return True
-        activity_changed = (self.event.busy, self.event.on_purpose) != (other.event.busy, other.event.on_purpose)
+
+        # For example, a suspect that was busy with a save is now idle, or one that was only slow has stalled.
+        same_suspects = self.culprits == earlier.culprits and new.provable is old.provable
+        activity_changed = (new.busy, new.on_purpose) != (old.busy, old.on_purpose)
+        slowness_changed = (new.kind == "slow") is not (old.kind == "slow")
         return same_suspects and (activity_changed or slowness_changed)
 
     def has_progressed(self, live_ranks: Mapping[int, ObservedRank]) -> bool:
@@ -110,10 +111,11 @@ def build_suspicion(
     # ahead to a later batch. If the diagnosis is `ambiguous`, its culprits are only candidates, so in a deadlock or
     # mismatch (only those have `sides`) the first is an arbitrary one.
     batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
+    several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
+
     # For a mismatch, leave out the reasons that the text already gives.
     if diagnosis.kind == "mismatched":
         because = [reason for reason in because if reason not in text]
-    several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
 
     event = Suspected(
         attempt=context.attempt,

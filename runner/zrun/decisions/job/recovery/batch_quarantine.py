@@ -168,15 +168,21 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
 
 def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
     """Take one step out of the quarantine. Earlier ones stay, because the training has gone on without them."""
-    # The decision is always the same. Its message says whether a resume repeats the step, which needs a state from
-    # before the skip. A snapshot will do if it is written to disk when the job ends (job/persist.py).
-    is_in_memory = any(node.snapshot is not None and node.snapshot.step == step - 1 for node in job.nodes.values())
-    will_be_written = is_in_memory and not has_checkpoint_of(job, step)
-    if not has_saved_after(job, step - 1) or has_checkpoint_of(job, step - 1) or will_be_written:
+    if _resume_repeats(job, step):
         effect = f"a resume repeats step {step}"
     else:
         effect = f"only a resume from an earlier step repeats step {step}"
     return QuarantineDecision(f"{cause}; the skip is undone, and {effect}", lift=(any_batch_at(step),))
+
+
+def _resume_repeats(job: Job, skipped_step: int) -> bool:
+    """Return whether an ordinary resume begins before the skipped step, and so takes it after all."""
+    step_before = skipped_step - 1
+    if not has_saved_after(job, step_before) or has_checkpoint_of(job, step_before):
+        return True
+    # A snapshot will do too if it is written to disk when the job ends (job/persist.py).
+    is_in_memory = any(node.snapshot is not None and node.snapshot.step == step_before for node in job.nodes.values())
+    return is_in_memory and not has_checkpoint_of(job, skipped_step)
 
 
 def has_checkpoint_of(job: Job, step: int) -> bool:
