@@ -35,8 +35,8 @@ class LoopSaver(Saver, DiskPolicy):
        `save`.
     4. Capture calls `depart`.
 
-    A rank *refuses* its state if zrun cannot save the loop's variables faithfully. All ranks then raise RefusalError,
-    which `guard` catches.
+    A save first *takes* the state, which means that it collects the loop's variables. A rank *refuses* its state if
+    they cannot be saved faithfully. All ranks then raise RefusalError, which `guard` catches.
     """
 
     saves_state = True
@@ -101,6 +101,7 @@ class LoopSaver(Saver, DiskPolicy):
         if self._snapshot_delay is not None and self._snapshot_delay.due(step):
             self._snapshot_delay = None
 
+        # From time to time, check whether the script has written a checkpoint of its own.
         if self._script_saves.timer.due(step):
             has_saved = self._script_saves.look()
             self._owes_snapshot |= has_saved and self._snapshot_delay is None
@@ -145,18 +146,19 @@ class LoopSaver(Saver, DiskPolicy):
     def snapshot(self, *, last: bool) -> None:
         """Take a snapshot if one is due, follows the script's own save, or precedes an expected failure."""
         if not self._has_arrived or self._training.stop_step is not None:
-            return
+            return  # the ranks are not at the safe point, or a stop is already under way
+
         if self._snapshot_delay is None:
-            self._state_saver.snapshot(last=last)
+            self._state_saver.snapshot(last=last)  # the periodic snapshot, if one is due
         if self._owes_snapshot:
             self._owes_snapshot = False
             self._state_saver.snapshot_now(last=False)
         if self._precedes_failure():
             self._state_saver.snapshot_now(last=True)  # with `last`, the time budget does not apply
-            self._state_saver.save_for_retry()
+            self._state_saver.save_for_retry()  # at `save_at` itself, this also writes a checkpoint
 
         self.agree_on_refusal()
-        if self._loop_state.was_taken:
+        if self._loop_state.was_taken:  # one of the calls above has needed the state
             self._note_first_state()
             # Record the next few steps, so that a resume from this state can compare its own with them.
             self._verifier.record_steps(after_checkpoint=self._precedes_failure())
@@ -170,6 +172,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._sequence.cache.requested(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - no step is known to be the last
+        """Write a checkpoint if one is requested or due. Away from the safe point, leave it to a later step."""
         if request is StopKind.NONE and not self._state_saver.save_due:
             return SaveStatus.NOT_SAVED
         if not self._has_arrived:
@@ -177,6 +180,7 @@ class LoopSaver(Saver, DiskPolicy):
         if request is StopKind.STOP and not self._advance_stop():
             return SaveStatus.NOT_SAVED
 
+        # Take the state in advance, so that no rank begins to write if another refuses.
         self._loop_state.try_to_take()
         self.agree_on_refusal()
         self._note_first_state()

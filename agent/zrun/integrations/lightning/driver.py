@@ -43,7 +43,13 @@ class ManagedLoop:
     """Follows the position of one call of `fit`, and returns to it after a restart.
 
     The methods with an `original` are hooks (driver_hooks.py), which get Lightning's call, ready to be made.
-    fit_call.py calls the rest.
+    fit_call.py calls the rest. A training begins in one of three ways, each with its own calls before `run`:
+
+        from step 0                   none that act
+        from Lightning's checkpoint   `load` and `load_training`, which watch Lightning load it
+        from zrun's state             `resume_at`, which sets `_pending_resume` until the first `advance`
+
+    All three go on with `run`, `restore`, `begin_epoch` for each epoch, `advance` for each batch, `end` and `close`.
 
     `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
 
@@ -109,7 +115,7 @@ class ManagedLoop:
         """Note which attributes the script's load hooks set while Lightning loads a part of its own checkpoint."""
         trainer = self.trainer
         if self._pending_resume is not None or self._started or trainer.ckpt_path is None:
-            return original()
+            return original()  # no training is about to begin from Lightning's checkpoint
 
         # The search leaves out `known` objects, because other components save those.
         search = partial(find_attributes, trainer, loaders=[], known=[trainer.lightning_module])
@@ -162,6 +168,7 @@ class ManagedLoop:
                 progress.report_training(self.trainer)
 
     def _begin_from_state(self, saved: Saved) -> None:
+        """Load zrun's state, put the loop before the saved epoch, and send the report that `resume_at` held back."""
         if self.before_restore is not None:
             self.before_restore()
         self._resize.note_schedulers()
@@ -240,7 +247,7 @@ class ManagedLoop:
             return original()
         with managed.guard:
             if managed.active:
-                # Only the first call acts. It has the attributes saved that the first epoch's hooks have set.
+                # Include in each save the attributes that the first epoch's hooks have set. Later calls do nothing.
                 self._hook_state.attribute_state.epoch_began()
 
         if self._pending_resume is not None:

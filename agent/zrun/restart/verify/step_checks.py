@@ -33,13 +33,17 @@ _SEARCHED_ATTEMPTS: Final = 3
 
 
 class StepChecks:
-    """A save calls `record_steps`, and a resume one of the `compare_*` methods. `before_update` then does the work."""
+    """Each of three fields, while it is set, gives `before_update` something to do:
+
+    - `to_record`: measure these steps, and store the values. A save fills it, through `record_steps`.
+    - `repeats`: compare the steps with an earlier attempt's. A resume sets it, through a `compare_*` method.
+    - `rates`: record the learning rates, and after a resume also compare them. Only rank 0 has it.
+    """
 
     def __init__(self, rank: RankContext, weights: Weights) -> None:
         self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns a context in which zrun's own file operations are not mistaken for the script's."""
         self.repeats: RepeatedSteps | None = None
-        """Compares the steps after the resume."""
         self.rates: LearningRates | None = None
         self._saved_step = -1
         """The step of the newest save or resume. The next update still sees its state."""
@@ -94,8 +98,8 @@ class StepChecks:
         # rounded if each loaded weight has one of the digests from the time of the save.
         is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())
 
-        # `reference.changed` has the weights that changed between the save and the next update, as a forward pass can
-        # cause. It may have run on another batch than now, so the measured values need not repeat, and are left out.
+        # A forward pass may itself change weights, as an embedding with `max_norm` does (`reference.changed`). Its
+        # batch may differ after the resume, so the recorded values need not repeat, and are left out.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
         tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
         self.repeats = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
@@ -151,7 +155,13 @@ class StepChecks:
         return measured
 
     def _take_measures(self, step: int, optimizer: Any) -> dict[Part, dict[str, Any]]:
-        """Measure the values that can be compared in this kind of loop."""
+        """Measure the values that can be compared in this kind of loop:
+
+        loop            in each measured step                        only while the state is the saved one
+        a framework's   torch's generators                           weights, moments, loss scale
+        captured        generators, loss, learning rates, weights
+        any other       generators, loss                             loss scale
+        """
         from zrun.restart.verify import loop_measures  # it imports torch
 
         # Before the first update after a save, the state is still the saved one. But under torch.compile, this hook may

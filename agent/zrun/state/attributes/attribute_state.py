@@ -5,6 +5,13 @@ for each path `owner.attribute`. `AttributeSaver` chooses what to save, and `Res
 
 An attribute is normally saved once it differs from its *baseline*, the value that the set-up or a *start hook* gave it.
 Start hooks are the callbacks for the start of training and of an epoch.
+
+Some values are saved even if they never change, because a restart might compute them differently. Which ones depends on
+what has set them:
+
+    the set-up                        small tensors, such as a random projection
+    a hook at the start of training   all tensors, such as a copy of the initial weights
+    a hook in the first epoch         all values, since a resume may begin in a later epoch
 """
 
 import re
@@ -82,7 +89,7 @@ class AttributeState:
         self._restoration: Restoration | None = None
         self._torch_hooks = HookCheck(finder)
 
-        # The first baseline is what the set-up has made. This rule picks the values to save even if they never change.
+        # The first baseline is what the set-up has made.
         def is_saved_unchanged(path: str, tensors: list[torch.Tensor]) -> bool:
             return _is_small(tensors) and not path.startswith(f"{data}.")
 
@@ -107,6 +114,7 @@ class AttributeState:
 
     def _start_hooks_ran(self, is_saved_unchanged: SaveRule) -> None:
         """Add what the hooks have set to the baseline. The rule picks the values to save even if they never change."""
+        # An object that the restore has built does not count as the hooks' work, since the next restart will lack it.
         built = self._restoration.built if self._restoration is not None else set()
         try:
             self._saver.take_baseline(is_saved_unchanged, by_hook=True, built_by_restore=built)
@@ -157,6 +165,7 @@ class AttributeState:
             return
 
         saver = self._saver
+        # A value that could not be saved counts as missing, unless this process has made it again by itself.
         set_by_this_process = saver.left_to_hooks | saver.paths_to_save
         # What has been restored must also be in every later save, even if it never changes again.
         saver.paths_to_save |= restoration.apply(set_up=set_by_this_process, final=final)

@@ -4,7 +4,8 @@ Say that a callback counts tokens in `self.tokens`, and refers to the model as `
 which is saved attribute by attribute. `tokens` may be state. `model` is left out because it is *known*, which means
 that another part of zrun saves it.
 
-Here the *script* is any code other than the frameworks', so it includes TRL.
+Here the *script* is any code other than the frameworks', so it includes TRL. A method *mentions* an attribute if the
+attribute's name occurs in its code. That tells the script's attributes from a framework's on the same object.
 """
 
 from argparse import Namespace
@@ -47,7 +48,7 @@ def by_class(owners: Iterable[Any]) -> dict[str, Any]:
 
 
 class Attributes:
-    """The rules for one training.
+    """The rules for one training. `of` picks an owner's attributes, and `is_owner` says which of them to look into.
 
     `owners()` gives the top-level owners by name: the trainer, the callbacks, the collator, the data module and the
     model's modules. `known` has the objects that are saved elsewhere, and `known_paths` names such attributes.
@@ -76,6 +77,7 @@ class Attributes:
             for component in self._known.values()
             if isinstance(component, Optimizer) or hasattr(type(component), "param_groups")
         ]
+        # All parts of a known model are known too.
         for model in [component for component in self._known.values() if isinstance(component, nn.Module)]:
             self._known |= {id(part): part for part in (*model.modules(), *model.parameters(), *model.buffers())}
         self.modules = {component for component in self._known.values() if isinstance(component, nn.Module)}
@@ -113,6 +115,7 @@ class Attributes:
         is_module = isinstance(owner, nn.Module)
         candidates = {}
         attributes = names.shared | attributes_of(owner)  # `shared` has the lists and dicts of the class itself
+        # The sums and counts of a torchmetrics Metric are always state, unless another component saves them.
         is_metric_known = self._knows_metrics and id(owner) in self._known
         metric_states = metric_state_names(owner) if is_module and not is_metric_known else ()
 
@@ -130,6 +133,7 @@ class Attributes:
             else:
                 # An attribute that only a framework's methods mention is left to it, unless it holds tensors.
                 may_be_state = key not in names.framework or holds_tensors(value)
+
             if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
                 candidates[key] = value
         return candidates
@@ -141,6 +145,7 @@ class Attributes:
         if owner is None:
             return self._exemptions.covers(path)
         key = path.rpartition(".")[2]
+        # Its class's code may show that it is no state, like an output that nothing reads, or the owner may say so.
         is_declared = key in self.names(owner).ignored or key in declared_transient(owner)
         return is_declared or self._exemptions.covers(path, type(owner))
 
@@ -176,7 +181,7 @@ class Attributes:
 
         if self._addresses is None:
             self._addresses = set(map(address, self._known.values())) - {0}
-        # The address 0 means that a tensor has no memory.
+        # The address 0 means that a tensor has no memory, as when FSDP has freed the parameter that it views.
         is_freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
         if is_freed or address(value) in self._addresses:
             return True

@@ -68,7 +68,12 @@ class Scan(Walker):
     """One pass over the objects. `entries` maps paths such as `model.head.scale` to fingerprints.
 
     The constructor collects the *roots*, which are the modules, optimizers, further stateful objects and parts of the
-    loader, and walks from them. Each `node` of the walk but a root has a `holder`, in which it was found.
+    loader, and walks from them. Say that a model has `self.stats = Stats(calls=3)`:
+
+    1. The walk begins at the root `model`. `members` lists its attributes that nothing restores, such as `stats`.
+    2. That gives the `node` with the path `model.stats`, whose `holder` is the root's node. A root has no holder.
+    3. `_add_attribute` calls Walker's `fingerprint`, which leaves objects to `of_object` and tensors to `of_tensor`.
+    4. `Stats` is *transparent*, like the user's other objects, so the walk enters it and finds `model.stats.calls`.
 
     `captured` says that a save has just listed the state, so that its index of the modules can be reused.
     """
@@ -93,7 +98,7 @@ class Scan(Walker):
 
         self._roots: dict[str, _Root] = {}
         self._ownership = Ownership("")
-        """The ownership of the value that is being fingerprinted."""
+        """The ownership of the value that is being fingerprinted, which Walker does not pass to the overrides."""
         for component, model in self.models.items():
             self._add_model(component, model)
         self._add_other_roots(others, loader_parts)
@@ -105,14 +110,17 @@ class Scan(Walker):
         """Add a model's modules as roots, and entries for their hooks."""
         restored_by_module: dict[str, frozenset[str]] = {}
         ownership = Ownership(component)
-        # An adapter describes a library's wrapper or engine. Skip the engine, and the attributes of the library.
+        # A library such as DeepSpeed wraps the model, and puts attributes of its own on the modules. Its *adapter*
+        # says how their names begin. These *managed* attributes are not scanned, and neither is the library's engine.
         managed_prefixes = tuple({prefix for adapter in model.adapters.values() for prefix in adapter.transient})
         for name, module in model.modules.items():
             if name in model.adapters and model.adapters[name].engine is module:
                 continue
+
             # A parent's load method may also restore the attributes of its submodules.
             restored_by_parent = restored_by_module.get(name.rpartition(".")[0], frozenset())
             restored_by_module[name] = restored_by_parent | restored_names(module)
+
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
             managed = [key for key in attributes if key.startswith(managed_prefixes)] if managed_prefixes else []
@@ -187,6 +195,7 @@ class Scan(Walker):
         return None if node.holder is None else super().items(node)
 
     def members(self, node: Found) -> Mapping[str, Any] | None:
+        """Return the attributes of an object that may be state, and that nothing restores."""
         owner = node.value
         is_root = node.holder is None
         if isinstance(owner, partial):
@@ -203,7 +212,8 @@ class Scan(Walker):
             names = [name for name in names if not is_plain_data(attributes[name])]
 
         members = {name: attributes[name] for name in names}
-        if isinstance(owner, nn.Module) and not is_root:  # not a submodule, so its weights are not saved
+        # Each submodule is a root. Any other module, such as a teacher in a plain list, has weights that nobody saves.
+        if isinstance(owner, nn.Module) and not is_root:
             tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
             members["parameters()"] = tensors | dict(owner.named_children())
         return members

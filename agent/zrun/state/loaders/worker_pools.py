@@ -3,8 +3,9 @@
 Each worker is started in a wrapper that reports its generators with every batch, and a `Pool` collects the reports of
 one iterator's workers. The hooks change no batch, and never wait for a worker.
 
-To resume at batch 10, the caller puts that position into the loader's `Followed.next_pass`, along with a *mark*: the
-workers' seed and generators at that point. The next *pass*, or iteration over the loader, then starts from there.
+zrun keeps a `Followed` record for each loader, which outlives the loader's pools. To resume at batch 10, the caller
+puts a *plan* into that record's `next_pass`. It has the position, and a *mark*: the workers' seed and generators at
+that point. The next *pass*, or iteration over the loader, then starts from there.
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -36,6 +37,9 @@ class PoolFollower:
     """Follows every loader with persistent workers, and any other once `follow` has been called for it.
 
     Persistent workers may start long before it is known that they matter, as in an evaluation before the training.
+
+    Three methods are hooks. `create` runs when torch makes an iterator, and `prepare` and `request` run before and
+    after each of its reads from the sampler.
     """
 
     def __init__(self) -> None:
@@ -76,9 +80,13 @@ class PoolFollower:
         """Create the iterator's pool. Return a stand-in for the loader, through which torch calls `_create_worker`."""
         pool = Pool(self.follow(loader), loader)
         self._pools[iterator] = pool
+
+        # torch creates each worker with `loader.multiprocessing_context.Process(...)`. The two views redirect that
+        # call, without changing the script's loader.
         context = loader.multiprocessing_context or torch.multiprocessing
         process = functools.partial(self._create_worker, context, iterator, loader)
         loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
+
         # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
         if pool.followed.next_pass.stream_parts is not None:
             pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.next_pass.stream_parts)
