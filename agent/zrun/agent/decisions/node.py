@@ -18,7 +18,8 @@ from typing import Final, assert_never
 
 from zrun.agent.decisions import abort, background, exit_summary, fault_snapshot, finish, snapshots, start, stop
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.actions import Collect, EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
+from zrun.agent.decisions.actions import EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
+from zrun.agent.decisions.attempt import diagnostics
 from zrun.agent.decisions.attempt.rank_events import apply_rank_event
 from zrun.agent.decisions.exits import group_failures, lingering, premature
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
@@ -31,9 +32,6 @@ from zrun.wire.report import Doing
 
 MAX_SHIM_DEATHS: Final = 3
 """Per attempt. After that, only a new attempt starts a shim, so the coordinator's backoff applies."""
-COLLECT_LIMIT_S: Final = 4.0
-COLLECT_BEFORE_KILL_S: Final = 0.8
-"""Time left for diagnostics after a kill is ordered. The cause is known by then, so recovery has priority."""
 
 
 class NodeMachine:
@@ -132,7 +130,7 @@ class NodeMachine:
             case e.TorchrunExited():
                 start.torchrun_exited(state, event)
             case e.CollectEnded():
-                _collect_ended(state, event)
+                diagnostics.collect_ended(state, event)
             case e.CleanupFinished(left, removed):
                 state.record_cleanup(left, removed)
                 self._cleanup_finished()
@@ -195,7 +193,7 @@ class NodeMachine:
     def _drive(self) -> None:
         """Do what is due. Every `drive_` function looks at the state, and does nothing unless its turn has come."""
         state = self.state
-        _drive_collect(state)  # takes the ranks' stacks for an incident
+        diagnostics.drive_collect(state)  # takes the ranks' stacks for an incident
         self._drive_outcome()
         self._drive_ending()
 
@@ -229,7 +227,7 @@ class NodeMachine:
             return
 
         if ending.how == End.KILL:
-            _shorten_collection(state)
+            diagnostics.shorten_collection(state)
         # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
         if state.leave or state.record.cut_off or not self._delays_ending(ending):
             stop.drive_ending(state, ending)
@@ -245,24 +243,29 @@ class NodeMachine:
         )
 
     def _drive_begin(self) -> None:
-        """Have an idle node release the job, begin an attempt or serve as a spare. Then advance any start."""
+        """Have an idle node follow its order, unless the agent must exit. Then advance any start."""
         state = self.state
         order = self.state.order
         if state.doing == Doing.IDLE and order is not None and not state.leave:
-            if order.release:
-                if not state.released:
-                    state.released = True
-                    snapshots.drive_disposal(state, order)
-                    state.out.append(Release(order.why or "the job is over"))
-            elif order.run is not None:
-                if order.run.attempt > state.seen:
-                    self._shim_deaths = 0
-                    snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
-                    start.begin(state, order.run)
-            elif order.ending is None and not order.persist and self._shim_deaths < MAX_SHIM_DEATHS:
-                background.drive_spare(state, order)
+            self._follow_order_while_idle(order)
         if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
             start.drive_start(state)
+
+    def _follow_order_while_idle(self, order: JobOrder) -> None:
+        state = self.state
+        if order.release:  # the job is over for this node
+            if not state.released:
+                state.released = True
+                snapshots.drive_disposal(state, order)
+                state.out.append(Release(order.why or "the job is over"))
+        elif order.run is not None:  # the node has a part in that attempt
+            if order.run.attempt > state.seen:
+                self._shim_deaths = 0
+                snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
+                start.begin(state, order.run)
+        elif order.ending is None and not order.persist and self._shim_deaths < MAX_SHIM_DEATHS:
+            # With nothing to run, stop or write, the node may keep standbys, as a *spare* to replace another node.
+            background.drive_spare(state, order)
 
     def deadline(self) -> float | None:
         """Return the earliest time at which something falls due. The agent then sends the event TimeUp.
@@ -398,46 +401,3 @@ class NodeMachine:
         if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
             state.record_cleanup([failure.message or "the shim cannot be started"], [])
             self._cleanup_finished()
-
-
-# Collecting diagnostics
-#
-# The coordinator's order names an incident, for which the agent then takes the ranks' stacks while they still live.
-# `state.collecting` is the number of that incident, or 0, and `state.collected` that of the last finished one.
-
-
-def _drive_collect(state: NodeState) -> None:
-    """Give up a collection that is out of time, and begin one for a newer incident that the order names."""
-    if state.collecting and state.now >= state.collect_until:
-        _collect_ended(state, e.CollectEnded(state.collecting))
-    incident = state.order.collect if state.order else 0
-    if incident > max(state.collected, state.collecting):
-        state.collecting = incident
-        state.collect_shortened = False
-        state.collect_until = state.now + COLLECT_LIMIT_S
-        state.out.append(Collect(incident, f"evidence for incident {incident}"))
-
-
-def _shorten_collection(state: NodeState) -> None:
-    """Leave a running collection only a moment, because the ranks' kill is waiting for it."""
-    if state.collecting and not state.collect_shortened:
-        state.collect_shortened = True
-        state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
-
-
-def _collect_ended(state: NodeState, event: e.CollectEnded) -> None:
-    """Store what each rank's stack has shown, and mark the collection as done."""
-    incident = event.incident
-    for rank, worker in state.record.ranks.items():
-        worker.where = event.places.get(rank, worker.where)
-        worker.loader_where = event.loader_places.get(rank)
-        worker.in_save = rank in event.saving
-        if rank in event.places:
-            worker.call = event.calls.get(rank)
-            worker.working = rank in event.working
-    # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
-    if incident == 0:
-        state.record.linger_dump_done = True
-    elif incident == state.collecting:
-        state.collected = incident
-        state.collecting = 0

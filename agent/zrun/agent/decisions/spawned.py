@@ -134,23 +134,26 @@ class SpawnedGroup:
     @property
     def is_idle(self) -> bool:
         """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
+        return not self._is_expected_to_progress()
+
+    def _is_expected_to_progress(self) -> bool:
         active = self.active
         if self.signals.ending or not active or any(map(self.signals.is_paused, active)):
-            return True  # the script has ended or paused a rank, or all have left
+            return False  # the script has ended or paused a rank, or all have left
         if len(active) == self.size and all(map(_is_in_collective, active)):
-            return False  # the ranks wait for each other
+            return True  # the ranks wait only for each other
 
         have_all_trained = all(map(last_step, self.members.values()))
         if not have_all_trained:
-            # A rank without a step may be a server. That is a hang only if it blocks the script's own training.
-            is_script_blocked = self.includes_script and last_step(self.script) and _is_waiting(self.script)
-            return not is_script_blocked
+            # A rank without a step may be a server, which can rest unless the script's own training waits for it.
+            return self.includes_script and bool(last_step(self.script)) and _is_waiting(self.script)
         if self.includes_script or (self._holds_up_script and not self.has_successor):
-            return False  # the script cannot go on until this group does
+            return True  # the script cannot go on until this group does
 
-        # The script is busy elsewhere. The group hangs only if all ranks are still in it, and one of them is blocked.
+        # The script is busy elsewhere, so the ranks may be waiting for its next task. Progress is expected only if
+        # all are still in the group, and one of them is waiting for a peer or for its loader.
         is_any_blocked = any(_is_waiting(member) or Flag.IN_LOADER in member.flags for member in active)
-        return len(active) < self.size or not is_any_blocked
+        return len(active) >= self.size and is_any_blocked
 
     @property
     def _holds_up_script(self) -> bool:
@@ -161,10 +164,12 @@ class SpawnedGroup:
 
     def was_killed_in_training(self, child: WorkerRecord) -> bool:
         """Whether a signal that the script did not intend has killed this rank while it trained in the group."""
-        if not self.has_trained or child.rank not in self.killed - self.left or child.signal in _OWN_SIGNALS:
+        if not self.has_trained or child.rank not in self.killed or child.rank in self.left:
             return False
-        if child.error_report is not None or child.rank in self.killed_during_command:
-            return False
+        if child.signal in _OWN_SIGNALS or child.error_report is not None:
+            return False  # it has died of its own error, which the script may expect
+        if child.rank in self.killed_during_command:
+            return False  # the script may have run `pkill`
         if child.rank in self.signals.self_senders:
             # A rank may kill itself at its end, to skip a teardown that hangs. Then no other rank reports an error.
             return any(member.error_report is not None for member in self.members.values())
@@ -191,6 +196,7 @@ class SpawnedGroup:
         if not self.active or not all(map(_is_waiting, self.active)):
             return False
 
+        # Unlike in `casualties`, an exit status counts here, because the other ranks evidently did not expect it.
         failed = [
             child for child in self.children if child.error_report or child.exit_code or child.rank in self.killed
         ]

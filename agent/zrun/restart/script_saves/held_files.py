@@ -1,10 +1,11 @@
 """Puts back the checkpoints that a Shield (shield.py) has *held*: kept outside the program's folder during a save.
 
-`path` is where the program has a file, and `place` is where zrun holds it. The Shield writes both to the *ledger*, the
-job's log of saves, so that the next attempt can put the file back after a kill.
+Say that zrun asks for a save, called a *forced* save, and the program deletes `checkpoint-100` to make room for it.
+The Shield holds that checkpoint until the new one is complete. In the program's other calls, it holds the results of
+forced saves, the *extra saves*, to hide them from the program's rotation.
 
-In a *forced* save, which zrun has asked for, it holds what that save would destroy. In any other call, it holds the
-results of earlier forced saves, the *extra saves*, to hide them from the program's rotation.
+`path` is where the program has a file, and `place` is where zrun holds it, alone in a folder. The Shield writes both to
+the *ledger*, the job's log of saves, so that the next attempt can put the file back after a kill.
 """
 
 import os
@@ -31,7 +32,7 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
 
     `earlier` has the ledger's entries from the earlier attempts.
     """
-    failed_saves = _undone(earlier)
+    failed_saves = _failed_saves(earlier)
     last_entry_by_place = {entry["place"]: entry for entry in earlier if entry["event"] == HELD}
     for entry in last_entry_by_place.values():
         place = Path(entry["place"])
@@ -40,12 +41,9 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
 
         with suppress(FileExistsError, FileNotFoundError):  # another rank is first
             if os.path.lexists(place) and not os.path.lexists(path):
-                put_back(place, path)
+                put_back(place, path)  # the ordinary case: the file is still held, and its name is free
             elif os.path.lexists(place) and was_cut_off:
-                # `path` is probably the unfinished save. It is kept all the same, because it may be the user's.
-                aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
-                put_back(place, path, aside)
-                say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
+                _replace_unfinished_save(place, path, say)
             elif os.path.lexists(place) and not entry["forced"]:
                 # The program has reused the name of a hidden extra save. Leave that save where it is held, because
                 # someone may have added files to it.
@@ -54,15 +52,25 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
             remove_place(place)
 
 
+def _replace_unfinished_save(place: Path, path: Path, say: Callable[[str], object]) -> None:
+    """Put a held file back, although its name is taken, after a kill in the middle of a forced save.
+
+    What is at `path` now is probably that unfinished save. It is kept all the same, because it may be the user's.
+    """
+    aside = place.parent.with_name(f"{place.parent.name}-cut-off") / path.name
+    put_back(place, path, aside)
+    say(f"{path} is as before the save that was cut off. What was there has moved to {aside}")
+
+
 def without_undone(entries: list[Entry]) -> list[Entry]:
     """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
     # First drop those of a script's set-up, and then those of failed forced saves.
     entries = history.without_put_back(entries)
-    undone = _undone(entries)
-    return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in undone]
+    failed_saves = _failed_saves(entries)
+    return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in failed_saves]
 
 
-def _undone(entries: list[Entry]) -> set[tuple[int, int]]:
+def _failed_saves(entries: list[Entry]) -> set[tuple[int, int]]:
     """Return the attempt and the step of each forced save that has held files and has not succeeded."""
     begun = {_save_of(entry) for entry in entries if entry["event"] == HELD and entry["forced"]}
     return begun - {_save_of(entry) for entry in entries if entry["event"] == RELEASED}

@@ -67,11 +67,13 @@ class Packer:
             items = [self._pack(item, path, inside) for item in tuple(value)]  # another thread may change it
             return deque(items, value.maxlen) if kind is deque else kind(items)
         if isinstance(value, dict) and kind.__module__ in {"builtins", "collections"}:
+            # `self.timers["eval"]` is still a timer. A dict within a sequence is an entry of a history.
             inside = readings if readings is _Readings.START_OVER else _Readings.UNCHANGED
             return self._pack_dict(value, path, inside)
 
-        # `paths` maps an object's id to the path at which the survey has entered it.
-        owner = self._survey.owners.get(self._survey.paths.get(id(value), ""))
+        # The value may be an owner. Its attributes then have records of their own, so its stand-in only names them.
+        owner_path = self._survey.paths.get(id(value), "")
+        owner = self._survey.owners.get(owner_path)
         if owner is not None:
             # A root, such as the trainer, is never built by a resume, so its stand-in lists no attributes.
             is_root = owner.holder is None
@@ -86,7 +88,7 @@ class Packer:
     def _pack_dict(self, value: dict[Any, Any], path: str, readings: _Readings) -> Any:
         items = {key: self._pack(item, f"{path}[{key}]", readings) for key, item in list(value.items())}
         factory = getattr(value, "default_factory", None)
-        if factory not in _PLAIN_FACTORIES:
+        if factory not in _PLAIN_FACTORIES:  # as in defaultdict(Meter), or with a lambda, which has no name to store
             factory_name = [factory.__module__, factory.__qualname__] if isinstance(factory, type) else None
             return {DEFAULTDICT: [factory_name, items]}
         # Copying keeps the dict's class, and a defaultdict's factory.
@@ -102,9 +104,14 @@ class Packer:
         clock = self._judge.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
         if clock is None:
             return value
+
         if in_sequence:
             # A reading from 5 s before the save is restored as 5 s before the resume.
-            return {CLOCK: [clock, clocks.offset_s(clock, value), False]}
-        # A single reading starts over. Unless the new process has taken its own, it is set as far ahead as it first
-        # was: 0 s for a start time, and 600 s for the deadline `time.time() + 600`.
-        return {CLOCK: [clock, self._judge.lead_s(path, clock, value), True]}
+            seconds_from_now = clocks.offset_s(clock, value)
+            prefers_new_reading = False
+        else:
+            # A timer starts over. Unless the new process has taken its own reading, it is set as far ahead as it first
+            # was: 0 s for a start time, and 600 s for the deadline `time.time() + 600`.
+            seconds_from_now = self._judge.lead_s(path, clock, value)
+            prefers_new_reading = True
+        return {CLOCK: [clock, seconds_from_now, prefers_new_reading]}

@@ -103,7 +103,7 @@ class PoolFollower:
     def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Tell the pool that its iterator is about to ask the sampler for the indices of a batch."""
         if (pool := self._pools.get(iterator)) is not None:
-            # The pass that `start` begins must load no batch. With `is_empty`, its sampler seems exhausted.
+            # The pass of `_start_idle_workers` must load no batch. With `is_empty`, its sampler seems exhausted.
             record.is_empty = pool.followed.next_pass.only_starts_workers
             pool.before_request(iterator)
             # A resume at batch 10 drops 10 batches from the sampler. torch deals out batches to its workers in turn, so
@@ -130,16 +130,21 @@ class PoolFollower:
             stop_workers(loader)
 
         if loader._iterator is None:
-            followed.next_pass.only_starts_workers = True
-            followed.next_pass.seed = None if mark is None else mark.seed
-            try:
-                with preserve_states():
-                    iter(loader)
-            finally:
-                followed.next_pass.only_starts_workers = False
-                followed.next_pass.seed = None
+            _start_idle_workers(loader, followed, seed=None if mark is None else mark.seed)
         if mark is not None and (pool := self.pool_of(loader._iterator)) is not None:
             pool.restore(loader._iterator, mark)
+
+
+def _start_idle_workers(loader: Any, followed: Followed, seed: int | None) -> None:
+    """Start persistent workers by beginning an empty pass, since torch starts them only along with an iterator."""
+    followed.next_pass.only_starts_workers = True
+    followed.next_pass.seed = seed
+    try:
+        with preserve_states():  # torch draws the workers' seed from the script's generator
+            iter(loader)
+    finally:
+        followed.next_pass.only_starts_workers = False
+        followed.next_pass.seed = None
 
 
 def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, arguments: list[Any]) -> dict[str, Any]:

@@ -1,7 +1,13 @@
 """Identifies a path by its content if it is temporary, or if the command has just written it.
 
-Two launches with `--config /tmp/tmp.x8Qz` and `--config /tmp/tmp.Lk3v` are the same if those files are. Both values get
-the shape `<temporary>`, and a digest of the file. A path `is_place` if the script may store results under its name.
+Two launches with `--config /tmp/tmp.x8Qz` and `--config /tmp/tmp.Lk3v` are the same if those files are. So the first
+path becomes this `Value`, and the second differs from it only in its text:
+
+    text        /tmp/tmp.x8Qz
+    shape       <temporary>, which is the text without the parts that may differ between launches
+    content     a digest of the file
+    is_written  whether the command has written the file
+    is_place    whether the script may store results under this name
 """
 
 import stat
@@ -49,7 +55,7 @@ class TemporaryPaths:
         if text.startswith(_DESCRIPTORS):
             # Reading a pipe would take its data from the script. So it gets a random content, which equals no other.
             content = contents.of_file(path, self._without_ports) if path.is_file() else uuid.uuid4().hex
-            return Value(text, _TEMPORARY, content, is_written=True)
+            return Value(text, shape=_TEMPORARY, content=content, is_written=True)
 
         path = path.resolve() if ".." in path.parts else path
         root = self._temporary_root(path)
@@ -65,7 +71,7 @@ class TemporaryPaths:
     def _as_file(self, text: str, path: Path, *, is_temporary: bool, is_written: bool) -> Value | None:
         # For a link that the command has just made, the target's path stands for the content.
         if is_written and path.is_symlink():
-            return Value(text, text, digest(str(path.resolve())), is_written=True)
+            return Value(text, shape=text, content=digest(str(path.resolve())), is_written=True)
         # A file that is still open for writing, such as the log of `tee`, has no settled content.
         if not path.is_file() or contents.is_being_written(path):
             return None
@@ -76,7 +82,8 @@ class TemporaryPaths:
         has_chosen_name = not is_private and not is_temporary
         # A script may write its results into an empty file, or name them after a file such as `experiment-3.yaml`.
         is_place = file_stat.st_size == 0 or has_chosen_name
-        return Value(text, _TEMPORARY, contents.of_file(path, self._without_ports), is_written, is_place)
+        content = contents.of_file(path, self._without_ports)
+        return Value(text, shape=_TEMPORARY, content=content, is_written=is_written, is_place=is_place)
 
     def _temporary_root(self, path: Path) -> Path | None:
         """Return the temporary directory that holds the path. A project may lie there, but is not temporary."""
@@ -87,7 +94,11 @@ class TemporaryPaths:
     def _as_folder(self, text: str, path: Path, root: Path) -> Value | None:
         """Return the value of a temporary path that is no file, or None if the user has chosen its whole name.
 
-        Only the part that a scheduler or `mktemp -d` has named is masked. The names below it still count.
+        Only the part that a scheduler or `mktemp -d` has named is masked. The names below it still count:
+
+            $SLURM_TMPDIR/data    <temporary>/data, because that root may change with each job
+            /tmp/tmp.x8Qz/data    <temporary>/<temporary>/data, for the root and for mktemp's folder
+            /tmp/my-run           None, because it is the same next time
         """
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
@@ -95,9 +106,9 @@ class TemporaryPaths:
         if is_private_folder and not self._workdir.is_relative_to(top):  # as `mktemp -d` makes it
             parts[0] = _TEMPORARY
         elif root == _SHARED_ROOT:
-            # A path like /tmp/my-run is the same next time. Below $TMPDIR, the root itself may change with each job.
             return None
 
         shape = self._without_times("/".join([_TEMPORARY, *parts]))
         # Without `parts`, the path is the root itself. That holds everyone's temporary files, so it gets no digest.
-        return Value(text, shape, contents.of_folder(path, self._without_ports) if parts else "", is_place=True)
+        content = contents.of_folder(path, self._without_ports) if parts else ""
+        return Value(text, shape=shape, content=content, is_place=True)

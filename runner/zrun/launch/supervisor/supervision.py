@@ -167,10 +167,10 @@ class Supervision(ABC, Generic[C]):
 
     def _died(self, child: C, code: int | None, now: float) -> None:
         """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
-        # A coordinator has come up if it published its address, and an agent if it lived for a while or ended well.
         if child is self.coordinator:
-            self._learn_port(child)
+            self._note_coordinator_start(child)
         elif now - child.born >= SHORT_S or code == 0:
+            # The agent has lived for a while or ended well, so it had started properly.
             self.came_up.add(child.name)
 
         child.died(code, short_s=SHORT_S, now=now)
@@ -178,11 +178,12 @@ class Supervision(ABC, Generic[C]):
             child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
 
-        self._check_crash_loop(child, code)
+        self._tell_viewer_of_crashes(child, code)
+        self._give_up_after_short_lives(child, code)
         self._write_state()
 
-    def _learn_port(self, child: C) -> None:
-        """Note whether the dead coordinator had come up, and keep its port for the restart.
+    def _note_coordinator_start(self, child: C) -> None:
+        """If the dead coordinator has published its address, it had started properly. Its restart gets the same port.
 
         After three failed starts, any port is allowed, because another program may have taken the old one.
         """
@@ -193,17 +194,19 @@ class Supervision(ABC, Generic[C]):
         elif child.restarts.streak >= 3:
             self.port = 0
 
-    def _check_crash_loop(self, child: C, code: int | None) -> None:
-        """Tell the viewer if the child keeps crashing, and give up once it has reached its limit of short lives."""
+    def _tell_viewer_of_crashes(self, child: C, code: int | None) -> None:
+        """Set or clear `crash_loop`. The viewer is told at the lower limit, even if this child gets more tries."""
+        if self.failed or self._final():
+            return
         short_lives = child.restarts.streak
-        if not self.failed and not self._final():
-            # The viewer is told at the lower limit, even if this child gets more tries.
-            looping = short_lives >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
-            cause = crash_loop.last_message(child.log) or f"exit code {code}"
-            self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
+        looping = short_lives >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
+        cause = crash_loop.last_message(child.log) or f"exit code {code}"
+        self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
 
+    def _give_up_after_short_lives(self, child: C, code: int | None) -> None:
         if child is self.coordinator and self._may_be_training():
             return  # ranks train on without their coordinator, and giving up would kill them
+        short_lives = child.restarts.streak
         limit = _MAX_SHORT_LIVES if child.name in self.came_up else NEVER_CAME_UP
         if short_lives >= limit and not self._final():
             self.failed_program = child.name

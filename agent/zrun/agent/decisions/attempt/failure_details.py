@@ -19,7 +19,10 @@ LONGEST_LINE: Final = 4_000
 def build_failure(
     worker: WorkerRecord, node: str, kind: FailureKind, at: float, report: RankEvent, message: str | None
 ) -> Failure:
-    """Fill each field from the error report, which may be empty, or else from the heartbeat and the exit."""
+    """Fill each field from the error report, which may be empty, or else from the heartbeat and the exit.
+
+    `worker.after` has what the agent found out just after the exit, such as the stack of a fatal signal.
+    """
     heartbeat = worker.heartbeat
     collective = None
     batch = None
@@ -33,6 +36,14 @@ def build_failure(
 
     exit_code, signal = _exit_status(worker, kind, report)
     related_exception = _describe_related_exception(worker, report)
+
+    # The failure's line is normally the report's. But the rank has moved on from an exception that it has caught, or
+    # that was another thread's. Then the line of its latest stack, `worker.where`, shows best where it stands.
+    uses_stack = bool(related_exception or not report.get("where"))
+    where = report.get("where") or worker.where
+    if uses_stack and worker.where:
+        where = worker.where
+
     failure = Failure(
         rank=worker.rank,
         node=node,
@@ -42,8 +53,7 @@ def build_failure(
         signal=signal,
         exception=report.get("exception"),
         message=report.get("message") or message,
-        # After a handled exception or one in a thread, the latest stack shows best where the rank stands.
-        where=(worker.where if related_exception else None) or report.get("where") or worker.where,
+        where=where,
         traceback=report.get("traceback") or worker.after.stack or None,
         step=report.get("step") or (heartbeat.step if heartbeat and heartbeat.step else None),
         batch=report.get("batch") or batch,
@@ -70,7 +80,7 @@ def build_failure(
         data=report.get("data"),
         epoch=report.get("epoch"),
         boundary=report.get("boundary"),
-        measurements=_measurements(worker, report, uses_stack=bool(related_exception or not report.get("where"))),
+        measurements=_measurements(worker, report, uses_stack=uses_stack),
         outage=report.get("outage"),
     )
     return _correct_blamed_data(failure, worker, report)
@@ -98,16 +108,18 @@ def _describe_related_exception(worker: WorkerRecord, report: RankEvent) -> str 
     thread, that was being handled, or that was caught in this step.
     """
     if report:
+        # The reported exception is still in an except clause, from which the script might have continued.
         if worker.catching and report is worker.candidate:
             return _describe_exception("was still handling", report)
         return None
 
-    if (event := worker.if_current_step(worker.thread)) is not None:
-        return _describe_exception(f"had lost its thread {event.get('thread') or '(unnamed)'} to", event)
+    if (thread_error := worker.if_current_step(worker.thread)) is not None:
+        return _describe_exception(f"had lost its thread {thread_error.get('thread') or '(unnamed)'} to", thread_error)
     if killed_in_handler(worker) and (handled := worker.fresh_candidate()) is not None:
         return _describe_exception("was still handling", handled)
-    event = worker.if_current_step(worker.caught)
-    return None if event is None else _describe_exception("had caught", event)
+    if (caught := worker.if_current_step(worker.caught)) is not None:
+        return _describe_exception("had caught", caught)
+    return None
 
 
 def _describe_exception(how: str, event: RankEvent) -> str:

@@ -5,7 +5,7 @@ step 100, the incident has cost 20 steps. `origin` describes that start for the 
 """
 
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.state import AttemptRecord, Incident
+from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.transitions import Stage
 
 
@@ -20,44 +20,48 @@ def record_recovery(context: EventContext, origin: str) -> None:
 
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
-    """Record the time that the recovery took, and the steps that must be repeated.
-
-    Both stay unknown while a job that has trained before has shown no step yet. The steps also stay unknown if zrun has
-    not seen where the failed attempt ended, or where this one has resumed.
-    """
+    """Record the time that the recovery took, and the steps that must be repeated, as far as they are known."""
     failed_attempt = next(attempt for attempt in context.job.attempts if attempt.number == incident.attempt)
-    if current.first_step == 0 and context.job.best_step:  # 0 means that it has started without showing a step
+    # The job has trained before, but this attempt has shown no step yet. `correct_cost` makes up for this later.
+    if current.first_step == 0 and context.job.best_step:
         return
-
     incident.recovered_s = context.now - incident.opened_at
-    # Say attempt 1 fails after step 120, attempt 2 before its first step, and attempt 3 resumes from step 100. The 20
-    # lost steps show only now, so they go to the incident of attempt 2, although attempt 1 has trained them.
-    last_trained = next(
-        (
-            attempt
-            for attempt in reversed(context.job.attempts)
-            if attempt.number <= failed_attempt.number and attempt.first_step
-        ),
-        failed_attempt,
-    )
-    # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
-    reached = max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
-    if failed_attempt.end_unseen or last_trained.end_unseen:
+
+    reached = _step_before_failure(context.job, failed_attempt)
+    if reached is None:
         return
     if current.resumed_step is not None:
         incident.steps_lost = max(0, reached - current.resumed_step)
     elif current.first_step is not None and not reached:
-        incident.steps_lost = 0
+        incident.steps_lost = 0  # the resume point is unknown, but there was no step to lose
+
+
+def _step_before_failure(job: Job, failed_attempt: AttemptRecord) -> int | None:
+    """Return the step from which lost steps are counted, or None if zrun has not seen how far the training got.
+
+    Say attempt 1 fails after step 120, attempt 2 before its first step, and attempt 3 resumes from step 100. The 20
+    lost steps show only now, and go to the incident of attempt 2. So for attempt 2, this returns 120.
+    """
+    trained = [attempt for attempt in job.attempts if attempt.number <= failed_attempt.number and attempt.first_step]
+    last_trained = trained[-1] if trained else failed_attempt
+    if failed_attempt.end_unseen or last_trained.end_unseen:
+        return None
+    # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
+    return max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
 
 
 def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
     """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
     attempts = context.job.attempts
     ended = attempts[-2] if len(attempts) > 1 else current
-    if ended.incident and ended.outcome != "fault" and current.resumed_step and current.rollback_step is None:
-        incident = context.job.incidents[ended.incident - 1]
-        incident.steps_lost = max(0, ended.reached - current.resumed_step)
-        context.update_incident(incident)
+    if not ended.incident or ended.outcome == "fault":
+        return  # the stop was clean, or it was no stop
+    if not current.resumed_step or current.rollback_step is not None:
+        return  # no resume has been seen, or it goes back to an older checkpoint on purpose
+
+    incident = context.job.incidents[ended.incident - 1]
+    incident.steps_lost = max(0, ended.reached - current.resumed_step)
+    context.update_incident(incident)
 
 
 def correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
