@@ -263,7 +263,7 @@ class CommandRun(StoredRun):
 
     @property
     def relation(self) -> Relation:
-        """Whether the run's settings have changed. With `--name`, runs of that name are never another training."""
+        """Whether the settings have changed. This matters with `--name`, which continues a run in spite of changes."""
         return Relation.CHANGED if self.differences else Relation.SAME
 
     @cached_property

@@ -28,11 +28,13 @@ _SILENT_SAVE_S: Final = 10.0
 def drive_phase(state: NodeState) -> None:
     """Move to FAILED if a rank has failed, or to RUNNING once all have started."""
     for worker, at in unwind_deadlines(state):
-        if state.now >= at:  # do not wait for cleanup code, which may be blocked
-            # The candidate is the exception in flight. As the error report, it makes the rank count as failed.
+        # The rank's cleanup code may be blocked, so stop waiting for its final report. Its `candidate`, the exception
+        # in flight, takes the place of that report, and makes the rank count as failed.
+        if state.now >= at:
             worker.error_report = worker.candidate
 
-    # An exit with code 0 is *premature*, and so a failure, if other ranks still needed that rank.
+    # An exit with code 0 is a failure, marked as `worker.early`, if other ranks still needed that rank. One sign of
+    # that is that another rank has failed since.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED):
         mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
@@ -40,8 +42,11 @@ def drive_phase(state: NodeState) -> None:
     if state.observing:  # the job runs under `--observe`
         _warn_of_exceptions(state)
 
+    # The other sign is that the remaining ranks are still running at a deadline.
     for worker, at in early_exit_deadlines(state):
-        worker.early = state.now >= at  # this makes the exit count among the failures below
+        worker.early = state.now >= at
+
+    # `failing=False` asks for definite failures only, without the exceptions that a script may still catch.
     if state.failures(failing=False):
         state.record.failed_at = state.now
         state.transition(Doing.FAILED)
@@ -53,7 +58,7 @@ def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
     if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.killing:
         return []
-    # `leaving_at` is when the exception in flight, the *candidate*, became certain to be uncaught.
+    # `leaving_at` is when the exception became certain to be uncaught. It is fresh until the rank makes progress.
     return [
         (worker, worker.leaving_at + LEAVING_S)
         for worker in state.record.living
@@ -86,7 +91,6 @@ def all_succeeded(state: NodeState) -> bool:
     """Whether every local rank has succeeded, so that losing the shim no longer matters."""
     if state.doing == Doing.FINISHED:
         return True
-    # `failing=False` asks for definite failures only, without the exceptions that a script may still catch.
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
 
 

@@ -1,7 +1,12 @@
 """Restores an attribute's value from what packing.py has made of it.
 
 Throughout, `saved` is the value in the checkpoint, and `live` is the one that the restarted script has in its place.
-`saved` may contain *stand-ins*, small dicts that describe an object, a defaultdict or a reading of a clock.
+`saved` may contain *stand-ins*, small dicts that describe what a checkpoint cannot hold as it is:
+
+    the attribute         its stand-in
+    Meter()               {OBJECT: ["trainer.meter", "__main__", "Meter", ["total", "count"]]}
+    defaultdict(deque)    {DEFAULTDICT: [["collections", "deque"], items]}
+    time.time()           {CLOCK: [the clock's name, seconds from now, whether it starts over]}
 """
 
 from collections import defaultdict, deque
@@ -33,6 +38,7 @@ from zrun.watch.objects.shards import address
 class Unpacker:
     """Puts saved values back. It works in place as far as that fits: the script may refer to a value elsewhere.
 
+    `finder` knows the training's device, the script's own classes, and the tensors that are saved elsewhere.
     `objects` has the script's objects by path, such as `trainer.meter`, and gains those that are built.
     `fill(path, object, names)` restores the attributes of a built object, or raises CheckpointError.
     """
@@ -49,7 +55,7 @@ class Unpacker:
     def merged(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
         """Return the restored value: `live` itself, filled from `saved`, if that is possible, and else a new one.
 
-        `is_reading` recognizes the new process's clock readings.
+        `is_reading(value)` says whether the restarted script has read that value from a clock.
         """
         if saved is live:
             return live
@@ -57,8 +63,9 @@ class Unpacker:
         if is_stand_in(saved, OBJECT):
             return self._object(*saved[OBJECT])
         if is_clock(saved):
-            clock, seconds, prefers_live = saved[CLOCK]
-            return live if prefers_live and is_reading(live) else clocks.reading(clock, seconds)
+            # A timer such as `self.start = time.time()` starts over, so it keeps the value that the script has set.
+            clock, seconds, starts_over = saved[CLOCK]
+            return live if starts_over and is_reading(live) else clocks.reading(clock, seconds)
         if is_stand_in(saved, DEFAULTDICT):
             factory, saved = saved[DEFAULTDICT]
             live = live if isinstance(live, dict) else self._defaultdict(factory)
@@ -94,6 +101,7 @@ class Unpacker:
         return target
 
     def _defaultdict(self, factory: list[str] | None) -> Any:
+        """Return an empty defaultdict. `factory` is the module and name of a class, or None if it was a function."""
         kind = find_class(*factory) if factory is not None else None
         if kind is None or not (kind is deque or self._finder.is_script(kind) or can_be_built(kind)):
             raise CheckpointError("it is a defaultdict that does not exist when training begins")
@@ -120,7 +128,7 @@ class Unpacker:
 
     def _tensor(self, live: Any, saved: torch.Tensor) -> torch.Tensor:
         """Copy `saved` into `live` if that fits and may be written. Otherwise return a tensor with the saved values."""
-        device = placement.destination_of(saved)
+        device = placement.destination_of(saved)  # None if the checkpoint leaves it open; then any device fits
         if not isinstance(live, torch.Tensor) or (live.shape, live.dtype) != (saved.shape, saved.dtype):
             return saved.to(device or self._finder.device, copy=True)
         if not placement.is_on(live, device):

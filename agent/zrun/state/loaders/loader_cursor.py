@@ -172,15 +172,16 @@ class LoaderCursor:
         return [type(self.base).__name__, self.name, ranks, self.workers, batch_size]
 
     def state_dict(self, unread: int, batches: int) -> dict[str, Any]:
-        """Return the state after `batches` were trained on, of which a resume passes over the first `unread`.
+        """Return the state after the framework has trained on `batches` of its batches.
 
-        Both count the framework's batches. The Track gives `position`, `mark`, `origin` (the mark before the first
-        batch), `digests`, `first_digests`, `obstacle`, and `read_s` (how long it would take to read the pass again).
+        A resume will seek past the first `unread` of those, and read the others again. So with `batches=100` and
+        `unread=98`, the saved "mark" is one from at or before batch 98. `Track.state_dict` chooses it.
         """
         track = self.track
         if track is None or self._guard.disabled:
             return {"layout": self.layout(), "counters": self._changed_counters()}
 
+        # Nothing has been read yet, so there may be no mark. Take the *origin*, the mark before the first batch.
         if not track.position and self.rank_reads:
             with self._guard:
                 self.source.take_origin(track)
@@ -206,6 +207,7 @@ class LoaderCursor:
 
     def restores_workers(self, saved: Mapping[str, Any]) -> bool:
         """Return whether a seek gives each persistent worker the state that it takes into later epochs."""
+        # A mark has one part for each worker that had batches left, unless it is the loader's own state_dict().
         has_part_for_each_worker = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self.workers
         return has_part_for_each_worker and not self.source.has_own_state
 

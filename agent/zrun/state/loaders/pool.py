@@ -65,7 +65,7 @@ class PoolPass:
         """The mark with which persistent workers began this pass. None if the workers were started for it."""
         self.began = next(clock)
         self.skipped = 0
-        """How many batches a resume has left out. A batch's position is this plus torch's number of its request."""
+        """How many batches a resume has left out. With 10, the batch that torch numbers 0 is at position 10."""
         self.busy_s = [0.0] * pool.size
         self._history: list[deque[tuple[int, States]]] = [deque(maxlen=depth) for _ in range(pool.size)]
         if origin is not None:
@@ -80,7 +80,10 @@ class PoolPass:
         self._history[worker].append((position, states))
 
     def before(self, position: int) -> PoolMark | None:
-        """Return the workers as they were before a batch whose predecessors have been received, if that is known."""
+        """Return the mark with which to continue at `position`, or None if it is unknown.
+
+        The rank must have received all earlier batches, because the workers' states come with them.
+        """
         self.pool.collect()
         if self.pool.failed or position < self.skipped:
             return None
@@ -149,8 +152,8 @@ class Pool:
             self._begin_pass(iterator)
 
     def _begin_pass(self, iterator: Any) -> None:
-        # Persistent workers carry their states over. `_latest` is final, because torch has waited until they had
-        # answered everything from the previous pass.
+        # Persistent workers carry their states over. No report is outstanding, because torch has waited until they
+        # had answered everything from the previous pass.
         origin = None if self.current is None else self.mark(self._latest)
         # Each worker's history covers what it has read ahead, the last received batches, and the state before those.
         self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
@@ -165,6 +168,7 @@ class Pool:
             self.seeking = None
 
         # A resume restores the workers in the epoch's first pass: here if it starts at batch 0, and else in `skipped`.
+        # Before that, it may run an empty pass just to start persistent workers, which does not count as the first.
         if self.followed.first_pass is None and not self.followed.next_pass.only_starts_workers:
             self.followed.first_pass = self.current
             self._follow_plan(iterator, self.current)

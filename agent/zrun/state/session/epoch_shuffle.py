@@ -12,16 +12,24 @@ from zrun.state.session.script_loader import ScriptLoader
 
 
 class EpochShuffle:
-    """A new epoch calls `record_origin`. A resume calls `load_epoch_start`, `resume_epoch` and `restore_sampler`."""
+    """Holds the current epoch's origin, and the restored state until a resume has used it.
+
+    A new epoch only calls `record_origin`. A resume at batch 30 of an epoch goes like this:
+
+    1. The feeder sets `saved`, and calls `load_epoch_start`.
+    2. At the first read, it empties `saved`, and passes the old value to `resume_epoch`.
+    3. The sampler draws the epoch's order again.
+    4. `restore_sampler` gives the sampler the state that it had at batch 30.
+    """
 
     def __init__(self, data: ScriptLoader) -> None:
         *wrappers, inner = data.wrapper_chain
         self.order_state = OrderState(inner, data.sampler, wrappers)
-        """Reads and sets the sampler's attributes and generators. Its state is stored under the key "order"."""
+        """Reads and sets the sampler's state, a dict with its changed "attributes" and its own "generators"."""
         self.origin: dict[str, Any] = {}
-        """The "order" and the global generators ("rng") at the start of the current epoch."""
+        """The sampler's state ("order") and the global generators ("rng") at the start of the current epoch."""
         self.saved: dict[str, Any] = {}
-        """The feeder's restored state, until the first read. It has an "order", and inside an epoch an "origin"."""
+        """The restored state: the sampler's at the save ("order"), and the "origin" if that was inside an epoch."""
         self.is_seeded_equally = False
         """Whether the script has seeded torch and the sampler alike on all ranks. The feeder sets it."""
 
@@ -39,7 +47,7 @@ class EpochShuffle:
         self.order_state.load_state_dict(_order_at_epoch_start(self.saved))
 
     def resume_epoch(self, saved: dict[str, Any]) -> None:
-        """At the first read, return the global generators there too, so that the shuffle repeats."""
+        """Return the sampler and the global generators to the saved origin, so that the shuffle repeats."""
         self.origin = saved["origin"]
         self.return_to_origin()
 
@@ -48,7 +56,11 @@ class EpochShuffle:
         rng.apply(self.origin["rng"])
 
     def restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
-        """Once a resumed epoch has its order again, restore what the script has changed in the sampler since."""
+        """Once a resumed epoch has its order again, restore what the script has changed in the sampler since.
+
+        `has_whole_order` is False for a stream or a very long sampler, whose order is drawn bit by bit. That sampler is
+        left alone, because a change would affect the rest of the order.
+        """
         if has_whole_order:
             # The counters of the loader's wrappers, such as Fabric's epoch number, are left as they are.
             self.order_state.load_state_dict(saved["order"] | {"counters": []})
@@ -56,7 +68,7 @@ class EpochShuffle:
     # With another batch size or number of ranks, only a part of `saved` still applies.
 
     def keep_only_order(self) -> None:
-        """Keep what it takes to draw the same order again. The rest refers to batches of the old size."""
+        """Keep what it takes to draw the same order. Other entries, such as the next batch, assume the old size."""
         self.saved = {"origin": self.saved["origin"], "order": self.saved["order"]}
 
     def keep_only_shared_state(self) -> None:
@@ -65,6 +77,7 @@ class EpochShuffle:
         self.saved = {}
         if saved:
             order = _order_at_epoch_start(saved)
+            # The attributes may differ between ranks. So may the generators, unless they were seeded alike.
             generators = order["generators"] if self.is_seeded_equally else []
             self.saved = {"order": order | {"attributes": {}, "generators": generators}}
 

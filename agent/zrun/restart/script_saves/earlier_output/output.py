@@ -67,7 +67,7 @@ class EarlierOutput:
         ]
         self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
         self._aside_paths = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
-        """Maps each folder that is set aside to its temporary path."""
+        """Maps each folder that is set aside to its *place*, the temporary path that it has meanwhile."""
         self._created = CreatedPaths(ledger)
         self.is_over = False
         """The set-up has passed or failed."""

@@ -62,7 +62,7 @@ class Resumption:
         if self.checkpoints:
             self._verifier.look_for_resume()
 
-    # Where the attempt stands
+    # Where the attempt stands. STEPPED, LOADED, UNDECIDED and WARMING_UP are overlapping sets of the machine's states.
 
     @property
     def stepped(self) -> bool:
@@ -145,6 +145,7 @@ class Resumption:
             return risk
 
     def _ended_after_steps(self, error: BaseException | None, *, succeeded: bool) -> BaseException | None:
+        """Handle a script that has ended so soon that its steps may still have been a warm-up."""
         if not self.may_warm_up:
             return None
         if succeeded:
@@ -168,7 +169,10 @@ class Resumption:
     # What the verifier asks
 
     def find_resume(self, *, comparable: bool) -> Resume | None:
-        """Return the resume that the script has made with the files that it has read, once its weights show it."""
+        """Return the resume that the script has made with the files that it has read, once its weights show it.
+
+        The verifier then checks that resume, and continues the step count from its save.
+        """
         if self._training.uses_session:
             return None
         # This maps the id of each save to a file that was read from it. None stands for a save with unknown weights.
@@ -308,7 +312,8 @@ class Resumption:
             case actions.StopWatching():
                 self._training.protection.is_due = True
                 self._verifier.stop_looking_for_resume()
-            case actions.AcceptReads(has_reference=False):  # with a reference, the verifier continues the count
+            # Reads with a reference need nothing here, because `find_resume` returns them to the verifier.
+            case actions.AcceptReads(has_reference=False):
                 self._continue_unchecked()
             case actions.VerifyNow(resume):
                 self._verifier.check_now(resume, comparable=self._training.in_training_thread())
