@@ -11,7 +11,6 @@ A command's *identity* is its settings, words and environment variables, apart f
 (identity/). Two commands are the same if their identities are.
 """
 
-import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -22,15 +21,13 @@ from typing import Final
 
 import msgspec
 
-from zrun.client.lookup import coordinator_responds, is_supervised
+from zrun.client.lookup import is_supervised
 from zrun.client.stored import read_spec
-from zrun.core import env, sources
+from zrun.core import env
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
-from zrun.formats.script_saves import output_folders
-from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
 from zrun.launch.choice.decision import choose_run, runs_of_task
 from zrun.launch.choice.records import LaunchRequest, Match, PastRun, Relation, RunChoice, Source
@@ -40,8 +37,9 @@ from zrun.launch.identity.invocation import Invocation, settings_of
 from zrun.launch.identity.job_changes import list_changes
 from zrun.launch.identity.values import Differences, digest
 from zrun.launch.past_runs import StoredRun
+from zrun.launch.repeats.deleted_outputs import find_deleted_outputs
+from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
-from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import JobSpec
 
@@ -87,14 +85,14 @@ class Command:
         """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
         earlier = self._runs()
         is_requested_run_gone = self.resume and all(run.job != self.resume for run in earlier)
-        if is_requested_run_gone and (adopted := self._adopt(self.resume or "")):
-            return adopted
+        if is_requested_run_gone and (recreated := self._recreate_lost_run(self.resume or "")):
+            return recreated
 
         choice = choose_run(self._request(), earlier)
         if choice.folder is not None or self.fresh or self.spec.observe:
             return choice
         # No earlier run was chosen, but `checkpoint.dir` may hold the checkpoints of one whose directory is gone.
-        return self._adopt() or choice
+        return self._recreate_lost_run() or choice
 
     def _request(self) -> LaunchRequest:
         return LaunchRequest(
@@ -171,7 +169,7 @@ class Command:
 
     def _twins(self) -> list[RunFolder]:
         """Return the live runs of this very command."""
-        return [run.folder for run in self.own_runs() if _is_live(run.folder, self)]
+        return [run.folder for run in self.own_runs() if has_processes(run.folder, self.slurm, self.port)]
 
     def _checkpoint_dir(self) -> Path | None:
         """Return `checkpoint.dir` if it is a directory outside the run's."""
@@ -180,7 +178,7 @@ class Command:
 
     # A run whose directory is gone
 
-    def _adopt(self, job: str = "") -> RunChoice | None:
+    def _recreate_lost_run(self, job: str = "") -> RunChoice | None:
         """Continue a run whose directory is gone, as in a replacement pod, from its checkpoints in `checkpoint.dir`.
 
         `job` is the id from `--resume=JOB`, if any. Returns the run with a new directory, or None if there is none.
@@ -191,12 +189,12 @@ class Command:
         record = adoption.read_record(directory)
         # Without `--resume=JOB`, the record beside the checkpoints names the run.
         if not job:
-            if record is None or not self._may_adopt(record):
+            if record is None or not self._is_own_lost_run(record):
                 return None
             job = record.folder.job
         return adoption.adopt(directory, job=job, name=self.spec.name, runs_dir=self.runs_dir, say=self.say)
 
-    def _may_adopt(self, record: CommandRecord) -> bool:
+    def _is_own_lost_run(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
         if record.folder.spec_json.exists():
             return False
@@ -278,11 +276,14 @@ class CommandRun(StoredRun):
         """Whether the run is live. If this command replaces one that is still saving, wait for that first."""
         deadline = time.monotonic() + self.command.spec.preempt.grace_s
         is_predecessor = self.command.resume is not None or self.command.has_launched(self.folder)
-        if is_predecessor and self.state == JobState.STOPPING and _is_live(self.folder, self.command):
+        if is_predecessor and self.state == JobState.STOPPING and self._has_processes():
             self.command.say(f"zrun: waiting for {self.job}, which is stopping")
             while self.state == JobState.STOPPING and is_supervised(self.folder) and time.monotonic() < deadline:
                 time.sleep(_POLL_S)
-        return _is_live(self.folder, self.command)
+        return self._has_processes()
+
+    def _has_processes(self) -> bool:
+        return has_processes(self.folder, self.command.slurm, self.command.port)
 
     @property
     def refusal(self) -> str:
@@ -303,35 +304,7 @@ class CommandRun(StoredRun):
     @property
     def deleted(self) -> list[str]:
         """The run's output folders that someone has deleted."""
-        recorded = sources.read(sources.locate(self.folder.root, 0))  # rank 0's list of paths, each with its kind
-        outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
-        # A folder that zrun itself has moved aside was not deleted. The ledger, the record of the script's saves, lists
-        # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
-        moved_aside = output_folders.left_aside(Ledger(self.folder.node(""), sys.maxsize, 0)).values()
-        outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, moved_aside))]
-        return [output for output in outputs if _was_deleted(Path(output), self.command.runs_dir.absolute())]
-
-
-def _is_live(folder: RunFolder, command: Command) -> bool:
-    """Whether the run still has processes. Asks its coordinator, then Slurm, and then the supervisor's lock."""
-    run = StoredRun(folder)
-    if run.state in FINAL:
-        return False
-    if coordinator_responds(folder):
-        return True
-
-    slurm_of_run = run.slurm
-    is_in_other_slurm_job = slurm_of_run is not None and (command.slurm is None or slurm_of_run.id != command.slurm.id)
-    if slurm_of_run and is_in_other_slurm_job and (running := slurm_job.is_running(slurm_of_run)) is not None:
-        return running  # Slurm's answer also holds where the nodes do not see each other's locks
-
-    # The supervisor's lock normally decides. But a file server keeps the lock of a failed machine for a while, so there
-    # is one exception outside Slurm. If the run has started on the port that this command is about to use, then a live
-    # coordinator would have answered above. The lock is therefore taken to be stale.
-    run_backend = backend.read(folder)
-    has_started = run.state not in ("", JobState.PENDING)
-    has_its_port = bool(command.port) and command.port in (run_backend.port, run_backend.referral_port)
-    return is_supervised(folder) and not (has_started and command.slurm is None and has_its_port)
+        return find_deleted_outputs(self.folder, self.command.runs_dir)
 
 
 def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> JobSpec:
@@ -343,19 +316,3 @@ def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> Jo
     return msgspec.structs.replace(
         spec, torchrun=msgspec.structs.replace(spec.torchrun, earlier_attempts=earlier_attempts)
     )
-
-
-def _was_deleted(output: Path, runs_dir: Path) -> bool:
-    """Whether an output folder is missing because someone has deleted it.
-
-    That is assumed only beside the runs, and on their file system. Elsewhere it may have gone with its node or
-    container.
-    """
-    with suppress(OSError):
-        nearest_existing = next(path for path in (output, *output.parents) if path.exists())
-        return (
-            nearest_existing != output
-            and nearest_existing.is_relative_to(runs_dir.parent)
-            and nearest_existing.stat().st_dev == runs_dir.stat().st_dev
-        )
-    return False

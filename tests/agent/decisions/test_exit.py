@@ -5,7 +5,7 @@ from tests.support.agent.node_machine import Play, ending, exited, heartbeat
 
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.finish import IDLE_CLEANUP_S, LONGEST_CLEANUP_S, LONGEST_SAVE_S
+from zrun.agent.decisions.exits.last_writes import IDLE_CLEANUP_S, LONGEST_CLEANUP_S, LONGEST_SAVE_S
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag

@@ -10,19 +10,10 @@ from zrun.agent.decisions.exits.lingering import drive_lingering
 from zrun.agent.decisions.exits.premature import early_exit_deadlines, mark_premature_exits
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
-from zrun.core.ipc.heartbeat import Flag
-from zrun.wire.order import End, Ending
 from zrun.wire.report import Doing
 
 LEAVING_S: Final = 0.3
 """Time for a rank to exit with a final error report, once its exception is certain to be uncaught."""
-IDLE_CLEANUP_S: Final = 1.5
-"""How long a rank that has raised may be idle before its kill. The agent needs less than this to see work."""
-LONGEST_CLEANUP_S: Final = 10.0
-LONGEST_SAVE_S: Final = 300.0
-"""How long the kill after a fault waits for a healthy rank to finish the script's own save."""
-_SILENT_SAVE_S: Final = 10.0
-"""A saving rank may hold the GIL, and so miss heartbeats, for this long."""
 
 
 def drive_phase(state: NodeState) -> None:
@@ -92,31 +83,3 @@ def all_succeeded(state: NodeState) -> bool:
     if state.doing == Doing.FINISHED:
         return True
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
-
-
-def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
-    """Return until when a kill after a fault waits for ranks that complete their files, or None if it does not.
-
-    A rank that raised still has to run its exit handlers and finalizers. It may also be stuck there. A healthy rank may
-    be in the middle of the script's own save, which it cannot finish once it waits for the other ranks.
-    """
-    # `keep` marks a kill after a fault, which another attempt may follow.
-    is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
-    if not is_after_fault or state.record.killing:
-        return None
-
-    record = state.record
-    # A rank that has raised gets more time for as long as it shows work, up to a limit.
-    times = [
-        min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
-        for worker in record.living
-        if worker.raised_at is not None
-    ]
-
-    # The time for a save counts from the deadline for the ranks' snapshots after the fault.
-    save_deadline = (record.snapshot_until or state.now) + LONGEST_SAVE_S
-    for worker in (*record.living, *record.living_children):
-        heartbeat = worker.heartbeat
-        if heartbeat and Flag.SAVING in heartbeat.flags and not heartbeat.in_collective and not worker.raised_at:
-            times.append(min(heartbeat.beat_at + _SILENT_SAVE_S, save_deadline))
-    return max((at for at in times if state.now < at), default=None)

@@ -21,7 +21,7 @@ from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.decisions.attempt import diagnostics
 from zrun.agent.decisions.attempt.rank_events import apply_rank_event
-from zrun.agent.decisions.exits import group_failures, lingering, premature
+from zrun.agent.decisions.exits import group_failures, last_writes, lingering, premature
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -239,7 +239,7 @@ class NodeMachine:
             bool(state.collecting)
             or fault_snapshot.is_pending(state)
             or abort.abort_deadline(state) is not None
-            or finish.cleanup_deadline(state, ending) is not None
+            or last_writes.cleanup_deadline(state, ending) is not None
         )
 
     def _drive_begin(self) -> None:
@@ -289,7 +289,7 @@ class NodeMachine:
 
         waits = (
             lingering.linger_at(state),  # for processes that outlive their script
-            finish.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
+            last_writes.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
             record.write_until,  # for the write of a snapshot to disk

@@ -70,10 +70,8 @@ class LoaderCursor:
             # The batches of an unknown wrapper cannot be converted to positions. A plain Source takes no marks.
             self.source = Source(base, f"the loader is wrapped in {type(loader).__name__}")
 
-        self._initial_counters = self._counters()
-        """The loader's integer attributes, such as a count of its epochs, as they were at first."""
-        self._counters_at_start: dict[str, int] = {}
-        """Those that had changed when this pass began."""
+        self._counters = _Counters(base, self.source)
+        """The loader's integer attributes, such as a count of its epochs."""
         self._padding = dispatch.Padding()
         """The first samples of the pass, with which a dispatcher fills up the last batch."""
         self._opened: _Batches | None = None
@@ -89,7 +87,7 @@ class LoaderCursor:
         if opened is not None:
             return opened
 
-        self._counters_at_start = self._changed_counters()
+        self._counters.at_pass_start = self._counters.changed(self.source)
         track = self._begin_track(None)
         return _Batches(self, track, self.source.begin(iterate))
 
@@ -153,18 +151,6 @@ class LoaderCursor:
 
     # Saving
 
-    def _counters(self) -> dict[str, int]:
-        """Return the integer attributes of a loader with its own state. litData's, for example, counts its epochs.
-
-        They are saved apart from the marks, because a pass without a seek needs them too.
-        """
-        if not (self.source.has_own_state and isinstance(self.base, DataLoader)):
-            return {}
-        return {name: value for name, value in vars(self.base).items() if type(value) is int}
-
-    def _changed_counters(self) -> dict[str, int]:
-        return dict(self._counters().items() - self._initial_counters.items())
-
     def layout(self) -> list[Any]:
         """What a mark depends on. The number of ranks does not matter to a stream that one rank reads for all."""
         ranks = 0 if self._is_dispatched else current_rank().world_size
@@ -179,7 +165,7 @@ class LoaderCursor:
         """
         track = self.track
         if track is None or self._guard.disabled:
-            return {"layout": self.layout(), "counters": self._changed_counters()}
+            return {"layout": self.layout(), "counters": self._counters.changed(self.source)}
 
         # Nothing has been read yet, so there may be no mark. Take the *origin*, the mark before the first batch.
         if not track.position and self.rank_reads:
@@ -193,7 +179,7 @@ class LoaderCursor:
             state |= {"mark": None, "obstacle": "a loader has begun again within the epoch"}
         return state | {
             "layout": self.layout(),
-            "counters": self._counters_at_start,
+            "counters": self._counters.at_pass_start,
             "padding": list(self._padding.packed),
             "ranks": current_rank().world_size,
         }
@@ -201,9 +187,7 @@ class LoaderCursor:
     # Resuming
 
     def restore_counters(self, saved: Mapping[str, Any]) -> None:
-        if self._initial_counters and "counters" in saved:
-            vars(self.base).update(self._initial_counters | saved["counters"])
-            self._counters_at_start = saved["counters"]
+        self._counters.restore(saved)
 
     def restores_workers(self, saved: Mapping[str, Any]) -> bool:
         """Return whether a seek gives each persistent worker the state that it takes into later epochs."""
@@ -256,6 +240,32 @@ def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
     if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
         return last_digest[id(batch)]
     return host_digest(batch)
+
+
+class _Counters:
+    """The integer attributes of a DataLoader with its own state_dict(). litData's, for example, counts its epochs.
+
+    They are saved apart from the marks, because a pass without a seek needs them too.
+    """
+
+    def __init__(self, loader: Any, source: Source) -> None:
+        self._loader = loader
+        self._initial = self._read(source)
+        self.at_pass_start: dict[str, int] = {}
+        """Those that had changed when the current pass began."""
+
+    def _read(self, source: Source) -> dict[str, int]:
+        if not (source.has_own_state and isinstance(self._loader, DataLoader)):
+            return {}
+        return {name: value for name, value in vars(self._loader).items() if type(value) is int}
+
+    def changed(self, source: Source) -> dict[str, int]:
+        return dict(self._read(source).items() - self._initial.items())
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        if self._initial and "counters" in saved:
+            vars(self._loader).update(self._initial | saved["counters"])
+            self.at_pass_start = saved["counters"]
 
 
 class _Batches:

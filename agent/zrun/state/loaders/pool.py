@@ -103,7 +103,7 @@ class Pool:
     Reports arrive in `_inbox`, possibly in the thread that pins memory. Everything else happens in the reading thread.
 
     A *request* is the indices of one batch, which torch numbers and puts into one of the workers' `_index_queues`.
-    For each, the hooks call `before_request`, then `skipped` if a resume leaves batches out, and `requested`.
+    For each, the hooks call `before_request`, then `skip_batches` if a resume leaves batches out, and `requested`.
     """
 
     def __init__(self, followed: Followed, loader: Any) -> None:
@@ -115,6 +115,8 @@ class Pool:
         """The workers' states cannot be restored, so the pool gives no marks."""
         self.current: PoolPass | None = None
         """The latest pass. Only persistent workers make several."""
+        self._task_info_of_pass: object = None
+        """torch's `_task_info`, a dict that it creates for each pass. Another object there shows a new pass."""
 
         # A stream cannot skip by index. Its workers report their copy's state_dict(), which new workers can load.
         self.stream = isinstance(loader.dataset, IterableDataset)
@@ -131,47 +133,47 @@ class Pool:
         """The key by which the workers' reports find this pool's inbox."""
         worker_reports.inboxes[self.address] = self._inbox
 
-        self._latest: list[States | None] = [None] * self.size
+        self._reported_states: list[States | None] = [None] * self.size
         """Each worker's states as of its last report."""
+
+        # What the workers have been asked to do.
         self._unanswered: dict[int, Any] = {}
         """The requests of the current pass, by their number. Those for a stream are not kept."""
         self._probe: list[Any] = []
         """The latest request, in a list that is empty until there is one. A dataset may create a generator only at its
         first read, so a restored worker may have to load and drop this request before it can set that generator."""
-        self._restored: PoolMark | None = None
+        self._restored_mark: PoolMark | None = None
         """The workers were told to return to this mark, and will report at the start of the next pass."""
-        self._tasks: object = None
-        """torch's `_task_info`, a dict that it creates for each pass. Another object there shows a new pass."""
 
     # Requests
 
     def before_request(self, iterator: Any) -> None:
         """Call before the iterator takes indices from its sampler."""
         self.collect()
-        if iterator._task_info is not self._tasks:
+        if iterator._task_info is not self._task_info_of_pass:
             self._begin_pass(iterator)
 
     def _begin_pass(self, iterator: Any) -> None:
         # Persistent workers carry their states over. No report is outstanding, because torch has waited until they
         # had answered everything from the previous pass.
-        origin = None if self.current is None else self.mark(self._latest)
+        origin = None if self.current is None else self.mark(self._reported_states)
         # Each worker's history covers what it has read ahead, the last received batches, and the state before those.
         self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
-        self._tasks = iterator._task_info
+        self._task_info_of_pass = iterator._task_info
         self._unanswered.clear()
         self.stream_states.clear()
-        self._restored = None
+        self._restored_mark = None
 
         if self.seeking is not None:
             # The workers of a resumed stream take their turns in the saved order.
             iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
             self.seeking = None
 
-        # A resume restores the workers in the epoch's first pass: here if it starts at batch 0, and else in `skipped`.
+        # A resume restores the workers in the epoch's first pass: here for batch 0, and else in `skip_batches`.
         # Before that, it may run an empty pass just to start persistent workers, which does not count as the first.
         if self.followed.first_pass is None and not self.followed.next_pass.only_starts_workers:
             self.followed.first_pass = self.current
-            self._follow_plan(iterator, self.current)
+            self._restore_if_planned(iterator, self.current)
 
     def requested(self, iterator: Any, indices: Any) -> None:
         """Call with the indices that the iterator is about to send."""
@@ -188,8 +190,8 @@ class Pool:
             report = self._inbox.popleft()
             # A report has only the generators that have changed. They are laid over the worker's last full states,
             # which a worker that was just started or restored sends along as `initial`.
-            states = (report.initial or self._latest[report.worker] or {}) | report.changed
-            self._latest[report.worker] = states
+            states = (report.initial or self._reported_states[report.worker] or {}) | report.changed
+            self._reported_states[report.worker] = states
             self.followed.reported = True
             self.followed.drawn.update(report.changed)
 
@@ -241,39 +243,39 @@ class Pool:
         self.collect()
         if self.failed or self.current is None:
             return None
-        if self._restored is not None:
-            return self._restored
+        if self._restored_mark is not None:
+            return self._restored_mark
         pending: list[list[Any]] = [[] for _ in range(self.size)]
         for number, request in self._unanswered.items():
             worker = (self.current.skipped + number) % self.size
             pending[worker].append(request)
-        return self.mark(self._latest, pending)
+        return self.mark(self._reported_states, pending)
 
     # Resuming
 
-    def skipped(self, iterator: Any, count: int) -> None:
+    def skip_batches(self, iterator: Any, count: int) -> None:
         """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
         assert self.current is not None
         self.current.skipped = count
         # Advance the turn to the worker that would have loaded batch `count`.
         for _ in range(count % self.size):
             next(iterator._worker_queue_idx_cycle)
-        self._follow_plan(iterator, self.current)
+        self._restore_if_planned(iterator, self.current)
 
-    def _follow_plan(self, iterator: Any, current: PoolPass) -> None:
+    def _restore_if_planned(self, iterator: Any, current: PoolPass) -> None:
         """Send the workers their saved states, if the pass starts at the position to which those belong."""
         plan = self.followed.next_pass.plan
         if plan is not None and plan.position == current.skipped:
             self.followed.next_pass.plan = None
-            self._send(iterator, plan.mark)
+            self._send_states(iterator, plan.mark)
             current.start_from(plan.mark)
 
     def restore(self, iterator: Any, mark: PoolMark) -> None:
         """Make persistent workers begin their next pass from `mark`."""
-        self._send(iterator, mark)
-        self._restored = mark
+        self._send_states(iterator, mark)
+        self._restored_mark = mark
 
-    def _send(self, iterator: Any, mark: PoolMark) -> None:
+    def _send_states(self, iterator: Any, mark: PoolMark) -> None:
         drawn = frozenset(self.followed.drawn)
         self._probe = self._probe or mark.probe
         for queue, states, pending in zip(iterator._index_queues, mark.states, mark.pending, strict=True):

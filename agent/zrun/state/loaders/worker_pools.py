@@ -109,7 +109,7 @@ class PoolFollower:
             # A resume at batch 10 drops 10 batches from the sampler. torch deals out batches to its workers in turn, so
             # the pool advances to the worker that would load batch 10, and sends each worker its saved generators.
             if record.skip:
-                pool.skipped(iterator, record.skip)
+                pool.skip_batches(iterator, record.skip)
 
     def request(self, iterator: Any, _record: PassRecord, indices: Any) -> Any:
         """Tell the pool which indices the sampler has returned."""

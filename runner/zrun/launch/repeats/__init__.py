@@ -9,6 +9,11 @@ For a job file (job_file.py):
     additions.py      whether other arguments or variables make it another training
     used_files.py     whether an edit has replaced the run's script, settings or output
 
+For a command (same_command.py):
+
+    liveness.py          whether the run still has processes
+    deleted_outputs.py   which of its output folders someone has deleted
+
 For a launch below a command (command_part.py):
 
     run_search.py     which earlier run is the launch's own

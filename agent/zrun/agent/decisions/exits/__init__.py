@@ -3,4 +3,5 @@
 - premature.py: a rank exits with 0 while others still need it
 - lingering.py: a process stays alive and idle after its script has finished
 - group_failures.py: a rank fails that the script has started itself
+- last_writes.py: a rank is still completing its files when the kill after a fault is due
 """

@@ -170,8 +170,7 @@ class EarlierOutput:
         if self.is_over:
             return self._refusal
 
-        # Earlier output can be the cause only if the set-up has passed once, or has run in a task's first start.
-        if not (self._examiner.has_passed_before or first_start.may_have_caused(error, self._ledger)):
+        if not self._may_have_earlier_output(error):
             if self.is_aside:  # the script has got past its set-up, and has ended without taking a step
                 self.set_up_passed()
             return None
@@ -187,10 +186,15 @@ class EarlierOutput:
 
         self.is_over = True
         next_state = self._plan_next_attempt(error, progress, succeeded=succeeded)
-        if retries.is_free(self._state, next_state):  # it is a move into or out of ASIDE
+        # A restart that begins or ends a rename is *free*. Before any other, the script's own error stands.
+        if retries.is_free(self._state, next_state):
             outcome = "ended before it trained" if succeeded else f"failed in its set-up ({summary_of(error)})"
             self._refusal = self._make_refusal(outcome, next_state)
         return self._refusal
+
+    def _may_have_earlier_output(self, error: BaseException | None) -> bool:
+        """Whether an earlier attempt has passed its set-up, or the first start under srun may explain the error."""
+        return self._examiner.has_passed_before or first_start.may_have_caused(error, self._ledger)
 
     def _plan_next_attempt(
         self, error: BaseException | None, progress: ScriptProgress, *, succeeded: bool
@@ -198,15 +202,21 @@ class EarlierOutput:
         """Decide the next attempt's state, record it in the ledger, and return it."""
         is_exit = succeeded or (error is not None and report.is_own_exit(error))
         failure = self._examiner.describe(error, progress, is_exit=is_exit, is_aside=self.is_aside)
-        if not self._examiner.has_passed_before and self._state.stage is RetryStage.PLAIN:
-            # The first start under srun has left the output. A failure that may be chance is normally tried again
-            # without a rename, in the stage SUSPECTED. Skip that, as it would use up a restart of a job without faults.
-            self._state = RetryState(RetryStage.SUSPECTED)
+        self._skip_plain_retry_under_srun()
         next_state = retries.after_failure(self._state, failure)
         self._propose(next_state, error)
 
         self._warn_if_rename_is_withheld(failure)
         return next_state
+
+    def _skip_plain_retry_under_srun(self) -> None:
+        """Allow a rename at the first failure, if only the first start under srun can have left the output.
+
+        A failure that may be chance is normally tried again without a rename, in the stage SUSPECTED. Here that would
+        use up a restart of a job that has had no fault, so this attempt counts as that retry.
+        """
+        if not self._examiner.has_passed_before and self._state.stage is RetryStage.PLAIN:
+            self._state = RetryState(RetryStage.SUSPECTED)
 
     def _warn_if_rename_is_withheld(self, failure: SetUpFailure) -> None:
         """Warn of a folder that may be the cause, but that stays because a rename would hide the checkpoint in it."""

@@ -175,27 +175,27 @@ class Resumption:
         """
         if self._training.uses_session:
             return None
-        # This maps the id of each save to a file that was read from it. None stands for a save with unknown weights.
         reads = self._evidence.saves_read_by_any_rank()
         if not reads:
             return self._find_resume_from_lookalike()
 
-        resume, weights_differ = self._examine_reads(reads, comparable=comparable)
+        resume = self._describe_reads(reads)
+        weights_differ = False
+        # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
+        if resume is not None and comparable and (resume.by_zrun or resume.after_warm_up):
+            weights_differ = not self._verifier.is_loaded(resume)
+
         response = self._handle(events.ReadsExamined(resume, weights_differ, self._evidence.is_told_to_load))
         is_accepted = any(isinstance(action, actions.AcceptReads) for action in response)
         return resume if is_accepted else None
 
-    def _examine_reads(self, reads: dict[SaveId | None, str], *, comparable: bool) -> tuple[Resume | None, bool]:
-        """Return the resume that these reads stand for, and whether the live weights were found to differ from it."""
-        if None in reads:  # the weights of one save are unknown, so there is nothing to compare with
-            return None, False
-
-        newest_first = sorted(filter(None, reads), reverse=True)
-        resume = self._describe_own_resume(reads[newest_first[0]], newest_first)
-        # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
-        if comparable and (resume.by_zrun or resume.after_warm_up):
-            return resume, not self._verifier.is_loaded(resume)
-        return resume, False
+    def _describe_reads(self, file_by_save: dict[SaveId | None, str]) -> Resume | None:
+        """Return the resume that reads such as {SaveId(attempt=1, step=100): "/out/100/model.pt"} stand for."""
+        # A file has no SaveId if zrun cannot tell which weights it holds, as after a write in the background.
+        if None in file_by_save:
+            return None
+        newest_first = sorted(filter(None, file_by_save), reverse=True)
+        return self._describe_own_resume(file_by_save[newest_first[0]], newest_first)
 
     def _find_resume_from_lookalike(self) -> Resume | None:
         """Handle a set-up that has not read the checkpoint that zrun passed, but another file with a similar name.

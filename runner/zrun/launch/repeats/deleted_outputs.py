@@ -1,0 +1,36 @@
+"""Finds the output folders of an earlier run that someone has deleted, as with `rm -r out`."""
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from zrun.core import sources
+from zrun.core.run_dir import RunFolder
+from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves.ledger import Ledger
+
+
+def find_deleted_outputs(folder: RunFolder, runs_dir: Path) -> list[str]:
+    recorded = sources.read(sources.locate(folder.root, 0))  # rank 0's list of paths, each with its kind
+    outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
+    # A folder that zrun itself has moved aside was not deleted. The ledger, the record of the script's saves, lists
+    # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
+    moved_aside = output_folders.left_aside(Ledger(folder.node(""), sys.maxsize, 0)).values()
+    outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, moved_aside))]
+    return [output for output in outputs if _was_deleted(Path(output), runs_dir.absolute())]
+
+
+def _was_deleted(output: Path, runs_dir: Path) -> bool:
+    """Whether an output folder is missing because someone has deleted it.
+
+    That is assumed only beside the runs, and on their file system. Elsewhere it may have gone with its node or
+    container.
+    """
+    with suppress(OSError):
+        nearest_existing = next(path for path in (output, *output.parents) if path.exists())
+        return (
+            nearest_existing != output
+            and nearest_existing.is_relative_to(runs_dir.parent)
+            and nearest_existing.stat().st_dev == runs_dir.stat().st_dev
+        )
+    return False
