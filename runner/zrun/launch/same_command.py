@@ -261,7 +261,7 @@ class CommandRun(StoredRun):
 
     @property
     def relation(self) -> Relation:
-        """Whether the settings have changed. This matters with `--name`, which continues a run in spite of changes."""
+        """Whether the settings have changed. With `--name`, an unfinished run without changes is preferred."""
         return Relation.CHANGED if self.differences else Relation.SAME
 
     @cached_property

@@ -49,7 +49,8 @@ def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
     if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.killing:
         return []
-    # `leaving_at` is when the exception became certain to be uncaught. It is fresh until the rank makes progress.
+    # `leaving_at` is when the exception became certain to be uncaught.
+    # `fresh_candidate` returns that exception, unless the rank has made progress since.
     return [
         (worker, worker.leaving_at + LEAVING_S)
         for worker in state.record.living

@@ -161,7 +161,7 @@ class LoaderCursor:
         """Return the state after the framework has trained on `batches` of its batches.
 
         A resume will seek past the first `unread` of those, and read the others again. So with `batches=100` and
-        `unread=98`, the saved "mark" is one from at or before batch 98. `Track.state_dict` chooses it.
+        `unread=98`, the saved "mark" is one from before batch 98. `Track.state_dict` chooses it.
         """
         track = self.track
         if track is None or self._guard.disabled:

@@ -186,7 +186,7 @@ class EarlierOutput:
 
         self.is_over = True
         next_state = self._plan_next_attempt(error, progress, succeeded=succeeded)
-        # A restart that begins or ends a rename is *free*. Before any other, the script's own error stands.
+        # Only a restart that begins or ends a rename is free. The refusal keeps it from using up the budget.
         if retries.is_free(self._state, next_state):
             outcome = "ended before it trained" if succeeded else f"failed in its set-up ({summary_of(error)})"
             self._refusal = self._make_refusal(outcome, next_state)
