@@ -49,21 +49,11 @@ _FRESH_S: Final = 0.5
 class JobRunner(Job):
     """Drives the state machine of one job from the agent's event loop.
 
-    Orders, the shim's messages and the findings of `poll` all reach the machine through `feed`. `_execute` carries out
-    the resulting actions; a slow one becomes a task that feeds its result later. `changed` is called when the
-    coordinator should get a report at once.
-
-    Raises msgspec.ValidationError for a job config of another version, and OSError if the run directory is unusable.
-
     The agent calls `apply_order` for each order, `poll` in its loop, `report` for each report, and `close` at the end.
-    A job is *steady* while its ranks train and nothing is asked of them, and is then polled less often.
+    Whatever these find reaches the machine through `feed`, and `_execute` carries out the machine's actions. A slow
+    action becomes a background task, with `run`, and feeds its result later.
 
-    The base class, Job, holds the spec, the storage, the shim and the `attempt` with its open files. Its `run` starts a
-    background task. The runner's parts call back through its three abstract methods, which are implemented here:
-
-        feed          with the outcome of an action, or a message of the shim
-        poll          when a rank with urgent news wakes the agent
-        read_events   before a rank's exit is fed, so that the machine already knows its last error
+    The base class, Job, holds the spec, the storage, the shim and the `attempt` with its open files.
     """
 
     def __init__(
@@ -78,6 +68,10 @@ class JobRunner(Job):
         log: FilteringBoundLogger,
         starter: ShimStarter = start_shim,
     ) -> None:
+        """Set up the job. `changed` will be called whenever the coordinator should get a report at once.
+
+        Raises msgspec.ValidationError for a config of another version, and OSError if the run directory is unusable.
+        """
         super().__init__(config, node, boot, log)
         self.released = False
         self.missing_mirror = ""
@@ -106,14 +100,14 @@ class JobRunner(Job):
 
     @property
     def is_steady(self) -> bool:
-        """Whether the next poll may wait for longer than usual."""
+        """Whether the ranks are training and nothing is asked of them. The agent then polls less often."""
         attempt = self._current_attempt()
         if attempt is None or attempt.logs.is_behind or attempt.watched.any_stopped():
             return False
         return pace.is_steady(self.machine.state) and self.machine.deadline() is None
 
     def _catch_up(self) -> None:
-        """Make up for the longer wait of a steady job, before its heartbeats are reported or a stop step is chosen."""
+        """Poll a steady job ahead of time, because a report or the choice of a stop step needs recent heartbeats."""
         if time.monotonic() > self._polled_at + pace.POLL_S and self.is_steady:
             self.poll()
 
@@ -131,7 +125,8 @@ class JobRunner(Job):
         self._link.set_lease(lease_s)
         self._catch_up()
         if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
-            # Decide the memory limits before the machine sees the order, so that the launch waits for any freeing.
+            # Decide the memory limits before the machine sees the order, so that the launch waits until zrun has freed
+            # what exceeds them.
             self.memory.expect_launch(after_oom=order.run.after_oom)
             self._poll_memory()
         self.feed(e.OrderReceived(order))
@@ -159,6 +154,7 @@ class JobRunner(Job):
             self._changed()
 
     def poll(self) -> None:
+        """Feed the machine with what has happened. Also called when a rank with urgent news wakes the agent."""
         self._polled_at = time.monotonic()
         attempt = self._current_attempt()
         state = self.machine.state
@@ -182,8 +178,9 @@ class JobRunner(Job):
         # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
         attempt.heartbeats.activity.store_port = state.record.port
         attempt.sample(state.record.living_ranks)
-        # The two differ if the script has started a process group, whose ranks are watched in its place.
-        if attempt.watched is not attempt.heartbeats:  # the script's work at its exit must still be seen
+        # If the script has started a process group, that sample has covered the group's ranks, which are `watched` in
+        # its place. Sample the script too, so that its work at its exit is still seen.
+        if attempt.watched is not attempt.heartbeats:
             attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
 
         # Heartbeats are read before the events, but fed after them. So when the machine sees step 8, it already has
@@ -199,11 +196,13 @@ class JobRunner(Job):
         attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
 
     def read_events(self, rank: int) -> None:
+        """Feed a rank's new events. Also called before its exit is fed, so that the machine knows its last error."""
         attempt = self.attempt
         if attempt is None:
             return
         for event in attempt.read_events(rank):
             kind = event.get("kind")
+            # The first two kinds concern the ranks that the script starts itself.
             if kind == RankEventKind.JOINED:
                 added_ranks.admit(self, attempt, event)
             elif kind == RankEventKind.CHILD_EXITED:

@@ -3,9 +3,11 @@
 A *stream* is an IterableDataset, which cannot skip by index. So the cursor regularly takes a *mark*, the stream's own
 state_dict(), and keeps the digests of the latest batches.
 
-For example, a save after batch 1000 stores a mark from batch 900. A resume *seeks*: it loads that mark, reads up to
-batch 997, and compares the digests. The caller never gets those 997 batches, so they are `unread`. It reads and drops
-the last three itself. If the seek fails on any rank, all ranks read the epoch again from its start.
+For example, a save after batch 1000 stores a mark from batch 900. A resume then *seeks*:
+
+1. The cursor loads that mark, reads up to batch 997, and compares the digests.
+2. The caller never gets those 997 batches, so they are `unread`. It reads and drops the last three itself.
+3. If the seek has failed on any rank, all ranks instead read the epoch again from its start.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -40,11 +42,8 @@ class Cursor:
         an epoch    begin_pass, [the framework iterates], state_dict, ..., end_pass
         a resume    load_state_dict, seek, [the framework iterates, and drops the last trained batches], ...
 
-    A *pass* is one iteration over a loader. `begin_pass` and `seek` hook the loaders' `__iter__` only until the
-    framework has called it, so a later pass by a callback is left alone. With `gather`, `seek` is collective.
-
-    Each loader has a LoaderCursor, which works on the `base`, the loader inside the framework's wrappers. So it does
-    not matter how far those read ahead. This class installs the hooks and combines the outcomes.
+    Each loader has a LoaderCursor, which takes the marks at the `base`, the loader inside the framework's wrappers.
+    This class hands each of them its *pass*, one iteration over that loader, and combines the outcomes of their seeks.
     """
 
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
@@ -83,7 +82,10 @@ class Cursor:
     # Passes
 
     def begin_pass(self) -> None:
-        """Follow the next pass over each loader."""
+        """Follow the next pass over each loader.
+
+        `__iter__` is hooked only until the framework has called it, so a later pass by a callback is left alone.
+        """
         if self._patches is None:
             return
         with self._guard:
@@ -120,7 +122,7 @@ class Cursor:
             cursor.end_pass()
 
     def close(self) -> None:
-        """Remove the hooks of a pass that has not begun."""
+        """Remove the hooks that wait for a pass to begin. A running pass is still followed."""
         self._not_yet_iterated = []
         if self._patches is not None:
             self._patches.remove()
@@ -156,6 +158,8 @@ class Cursor:
 
     def seek(self, unread: int, reset: Callable[[], None], reading: Reading = nullcontext) -> bool:
         """Have the next pass begin after `unread` batches, and return True; or else have it begin at the start.
+
+        With `gather`, this is collective.
 
         Args:
             unread: How many batches to pass over. The caller must drop at least one more.
@@ -231,8 +235,9 @@ class Cursor:
         """
         if position != COMPARED_BATCHES or position >= target or self._rank.settings.strict:
             return False
+        # Unless the cursor follows the loaders of every rank, some rank skips by index and would miss the gather below.
         if not self.outcome.is_followed:
-            return False  # some rank has no stream, and skips by index, so it would miss the gather below
+            return False
         # A doubtful seek is rejected only if reading again is quick. Finishing that read leaves a position to which
         # later resumes can seek.
         if self.outcome.quality != Quality.FAILED:

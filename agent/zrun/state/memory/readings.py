@@ -18,16 +18,19 @@ class RankReadings(NamedTuple):
     not_ready: float
     """The rank is accumulating gradients, or its previous snapshot is still being sealed."""
     unsealed: float
+    """The previous snapshot has no seal, or there is none."""
 
     # The pace of its training
     step_s: float
     trained_s: float
+    """The time since the first step began."""
     steps_left: float
 
     # What snapshots have cost it
     uncharged_s: float
-    """The cost that is not in the total yet, without `setup_s`, the time for allocating."""
+    """The time that the rank has lost since the last meeting at which all were ready, without `setup_s`."""
     setup_s: float
+    """The time that it has spent since then on allocating a snapshot's memory."""
     slot: float
     """The SlotState of the slot that is written next."""
     earlier_s: float
@@ -35,15 +38,18 @@ class RankReadings(NamedTuple):
     mirror_wait_s: float
     """How much longer the agents need to mirror the previous snapshot."""
     snapshot_s: float
-    """Equals `uncharged_s` if that includes a snapshot, and is 0 otherwise."""
+    """The same as `uncharged_s` if the rank has taken a snapshot in that period, and 0 if it has not."""
     overlapped_s: float
     """If the previous snapshot was copied during the next step, the time until it was sealed."""
     torn: float
-    """That copy had to be discarded."""
+    """The previous snapshot was copied during the next step, and had to be discarded."""
     bytes: float
     """The size of the previous snapshot on the whole node, estimated from this rank's part."""
     negated_meeting_s: float
-    """Negated to get the minimum: only the last rank to arrive has measured the previous meeting without waiting."""
+    """The duration of the previous meeting, negated so that the maximum yields the shortest.
+
+    The shortest is the true cost, because every other rank has also waited for the last one to arrive.
+    """
 
 
 class Readiness(NamedTuple):
@@ -58,7 +64,7 @@ class Readiness(NamedTuple):
 
 
 class Spending:
-    """What snapshots have cost all trainings of a rank's process."""
+    """What snapshots have cost all trainings of a rank's process. `rank.part` creates it, and passes the context."""
 
     def __init__(self, _context: object) -> None:
         self.total_s = 0.0
@@ -68,8 +74,12 @@ class AgreedCosts:
     """Adds up what snapshots have cost one training, from the `worst` of the ranks' readings at each meeting.
 
     A snapshot is charged at the next meeting at which all are ready. Say that it paused the slowest rank for 0.5 s,
-    of which 0.2 s went into allocating (`setup_s`), and that its own meeting took 0.01 s. Its `cost_s` is then
-    0.31 s, and the total, `spent_s`, grows by as much. A meeting without a snapshot adds only to the total.
+    of which 0.2 s went into allocating, and that its own meeting took 0.01 s:
+
+        _last_snapshot_s    becomes 0.31     the cost of one snapshot, without allocating
+        _spent_s            grows by 0.31    this training's total, without allocating
+        _setup_s            grows by 0.2     this training's total for allocating
+        Spending.total_s    grows by 0.51    everything, which is the next training's `earlier_s`
     """
 
     def __init__(self, spending: Spending) -> None:
@@ -78,7 +88,6 @@ class AgreedCosts:
         self._spent_s = 0.0
         self._last_snapshot_s = 0.0
         self._setup_s = 0.0
-        """The total time for allocating. It counts only in the `Spending` of the process."""
 
     def charge(self, worst: RankReadings) -> None:
         """Add the previous meeting to the total. If all ranks are ready, add their other costs too."""

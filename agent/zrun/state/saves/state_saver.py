@@ -56,9 +56,8 @@ class Position(Protocol):
 class StateSaver(Saver):
     """The saver of zrun's own state. Until `open`, and without a checkpoint directory, it saves nothing.
 
-    At each safe point, the Training calls `snapshot` and then `save`. The *memory tier* takes the snapshots, in *slots*
-    of host memory, and `checkpoints` writes to disk, from a slot if it can. A stop is `handed_over` once zrun has
-    passed its signal on to the script's handler, and nothing is saved after that.
+    At each safe point, the Training calls `snapshot` and then `save`. This class decides when to save, and two others
+    do the work. The *memory tier* copies the state into *slots* of host memory, and `checkpoints` writes it to disk.
     """
 
     saves_state = True
@@ -86,7 +85,7 @@ class StateSaver(Saver):
         """A save is pending. The loop may set it, on every rank in the same step."""
         self._every_epochs = EveryEpochs(None, position.completed_epochs)
         self._asked_step: int | None = None
-        """The last step for which `save_is_due` has advanced the schedules."""
+        """The last step at which the loop has called `save_is_due`. The schedules must be asked only once per step."""
 
         # Gradients are not saved, so a pending save waits for a step in which no rank is accumulating them.
         self._accumulation = Accumulation(TrainState())
@@ -298,6 +297,7 @@ class StateSaver(Saver):
         Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
         job fails with all but step 51 saved.
         """
+        # Once zrun has `handed_over` a stop's signal to the script's own handler, it saves nothing more.
         if self._position.step != self._context.settings.save_at or handed_over(self._context):
             return
         if not self._gradients_allow_save():

@@ -3,10 +3,11 @@
 A script does not say when it has finished saving. So that is inferred from rank 0's entries in the *ledger*, the job's
 log of the script's saves. `replay_saves` builds a list of saves from entries such as these:
 
-    stepped     the first step is complete
+    stepped     the first step has ended
     written     the script writes a file; all files between two steps form one save
-    continued   a further step is complete, so the save is *finished*, unless a thread is still writing it
+    continued   a further step has ended, so the save is *finished*
 
+A finished save is also *complete*, unless a background thread is still writing its files.
 An *export* is a save with weights, but without the optimizer's state.
 """
 
@@ -48,6 +49,7 @@ class Announcer:
         self._pending = PendingSaves()
         """Knows which of the saves are not complete yet."""
         self._saved_at = time.monotonic()
+        """When the last save was announced, or the first step ended. It gives the interval between saves."""
         self._newest: saves.Save | None = None
         """The last save that was announced."""
 
@@ -97,7 +99,8 @@ class Announcer:
         earlier = self._newest or self._loaded_save
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
-        # A background thread's save may span several steps, but a framework finds its checkpoint by the exact step.
+        # With a `judge`, a framework is training. It finds its checkpoint by the exact step, which is uncertain for a
+        # background thread's save, because that may span several steps.
         if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
             return
 
@@ -131,7 +134,10 @@ class Announcer:
                 storage.post(self._announce_replacement)
 
     def _announce_replacement(self) -> None:
-        """Announce the last save if it has replaced files of the newest finished one, which is then of no use."""
+        """Announce the last save if it has replaced files of the newest finished one, which is then of no use.
+
+        Say that last.pt was announced for step 100. The script overwrites it after step 200, and raises in step 201.
+        """
         with self._tracker.paused():
             # Leave out the writes that zrun has undone by putting the earlier files back.
             recorded = replay_saves(held_files.without_undone(self._tracker.ledger.read()))

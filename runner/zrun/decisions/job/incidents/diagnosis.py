@@ -45,14 +45,15 @@ def current_incident(job: Job) -> Incident | None:
 def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_node: str, summary: str) -> Incident:
     """Open an incident for a certain fault, or turn the suspicion into one. `summary` is the fallback headline."""
     incident = current_incident(context.job)
-    suspicion = incident.suspected if incident is not None else None
+    hang_report = incident.suspected if incident is not None else None
+    # If the incident has so far been only a suspected hang, record how long zrun has waited since it opened.
     if incident is not None and incident.suspicion:
         incident.stood_s = context.now - incident.opened_at
 
     lost_nodes = [lost_node] if lost_node else []
-    verdict = find_root_cause(failures, suspicion, lost_nodes, ran_before=_ran_before(context.job))
+    verdict = find_root_cause(failures, hang_report, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
-    verdict = attribute_to_paths(verdict, failures, suspicion, None)  # the ranks may have run different code
+    verdict = attribute_to_paths(verdict, failures, hang_report, None)  # the ranks may have run different code
     has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
     headline = summary if summary and not has_cause else _headline(context.job, verdict)
 
@@ -91,7 +92,7 @@ def update_verdict(context: EventContext) -> None:
         incident.fault = verdict.fault
         incident.headline = _headline(context.job, verdict)
         context.update_incident(incident)
-        if context.job.stage is Stage.SETTLING:
+        if context.job.stage is Stage.SETTLING:  # while evidence is collected, the job's status shows the headline
             context.set_reason(incident.headline)
 
 
@@ -127,13 +128,14 @@ def _ran_before(job: Job) -> bool:
 
 
 def lost_coordinator(job: Job) -> bool:
-    """Return whether the coordinator went down with a node. The others are then right to have stopped their ranks."""
+    """Return whether the coordinator went down together with a node of the current attempt."""
     return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
 
 
 def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
-    """Name the setting that decided, since an idle rank may have been pausing on purpose."""
+    """If only the patience has ended a hang, name that setting, since the rank may have been pausing on purpose."""
     stall = incident.suspected
+    # Other limits apply to a proven hang, to a collective that has timed out, and to a rank that seems to be working.
     if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
         return verdict
     reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
@@ -187,9 +189,10 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
 def _headline(job: Job, verdict: Verdict) -> str:
     """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
     incident = current_incident(job)
-    # If zrun has waited long after the suspicion (`stood_s`), say how long the hang has lasted in all.
+    # If zrun has waited long after the suspicion (`stood_s`), add how long the hang has lasted in all. The verdict
+    # only tells the time until its detection.
     if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
-        lasted_s = (incident.detected_s or 0.0) + incident.stood_s  # the roll call only has the time until detection
+        lasted_s = (incident.detected_s or 0.0) + incident.stood_s
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
 
     is_symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO

@@ -20,6 +20,8 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
         return False
     if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
         return False
+
+    # If the step is already complete, the error came after its update.
     node = job.nodes.get(failure.node)
     completed_step = node.step if node is not None and node.attempt == attempt.number else attempt.completed
     return completed_step < failure.step
@@ -54,7 +56,7 @@ def _may_come_from_batch(job: Job, failure: Failure) -> bool:
 def _is_device_failure(job: Job, failure: Failure) -> bool:
     """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
 
-    Before V8, such a failure was compared by its exception and line, like any other.
+    A job's `policy` is the version of its rules. Before V8, such a failure was compared by its exception and line.
     """
     return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
 
@@ -68,8 +70,8 @@ def count_strikes(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
 def strike_key(job: Job, failure: Failure) -> str:
     """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`.
 
-    A repeat must have the same key. So a framework's has neither the batch's id, which a random augmentation may
-    change, nor the rank, since either of two failing ranks may raise first.
+    A repeat of the failure must get the same key. So a framework's key omits the batch's id, which a random
+    augmentation may change. It omits the rank too, since either of two failing ranks may raise first.
     """
     if is_in_framework_step(failure):
         error = failure.code if _is_device_failure(job, failure) else failure.exception
@@ -85,15 +87,17 @@ def frame_of(job: Job, failure: Failure) -> str:
 
 
 # --- locating a device error
+#
+# A GPU runs behind its host, so its error may come from an earlier step than the one that raises it:
+#
+#     attempt 1   raises in step 42, with a `step_range` of 40 to 42   no batch is known, so there is no strike
+#     attempt 2   waits for the GPU in steps 40 to 42, raises in 41    the error is *located*
+#
+# Both attempts then count as strikes against the batch of step 41.
 
 
 def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
-    """Return the steps that can have caused a device error, unless the attempt already synchronized them.
-
-    A GPU runs behind its host, so a device error may come from any step in `failure.step_range`, say 40 to 42. The
-    retry synchronizes with the GPU in those steps. If it fails in step 41, the error is *located*, and both attempts
-    count as strikes against that step's batch.
-    """
+    """Return the steps in which the retry must wait for the GPU, or None if the attempt has already done so."""
     if failure is None or _includes(job.spent.sync_steps, failure.step):
         return None
     return failure.step_range
@@ -102,8 +106,8 @@ def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] |
 def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
     """Return whether a device error counts against a batch for the first time, so that a retry may lead to a skip.
 
-    All device errors look alike. Say that one surfaces in step 42, and the retry locates it in step 41. Without this
-    rule, as before V8, the retry would count as the same error without progress, which fails the job.
+    All device errors look alike. Without this rule, attempt 2 above would count as the same error without progress,
+    which fails the job.
     """
     if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return False
@@ -112,10 +116,8 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
 
 
 def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
-    """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0.
-
-    Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
-    """
+    """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0."""
+    # Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
     if failure.step_range is None or attempt.number - 1 <= job.launched_after:
         return 0
 

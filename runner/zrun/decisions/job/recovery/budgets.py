@@ -15,7 +15,8 @@ from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
 def decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix: str) -> Decision:
     """Restart if both the fault's budget and `max_restarts` allow it. `prefix` opens the reason."""
-    if fault is FaultClass.OUTAGE:  # the wait for it is over
+    # Retries during an outage are free. Once zrun has given up waiting for its end, the failure counts as a crash.
+    if fault is FaultClass.OUTAGE:
         fault = FaultClass.CRASH
     spec = job.spec
     limit = budget_limit(job, fault)
@@ -53,21 +54,28 @@ def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultCla
 
 
 def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
-    """Charge the decision to the job's restart budgets."""
+    """Charge the decision to the job's restart budgets, and record what later attempts and decisions need."""
+    # The job does not pay for new nodes on which it could not start (`unfit`), nor for a failure that zrun or an outage
+    # has caused (`free`).
     if decision.unfit or decision.free:
         return
+
     spent = job.spent
     # The next decision compares this signature with its own, to recognize a repeat.
     spent.same_as = verdict.same_as
+    # Later attempts wait for the GPU in these steps, to find the one that causes a device error.
     spent.sync_steps = decision.sync_steps or spent.sync_steps
-    # Since V3, zrun holds no host memory in the attempts after one that has run out of it.
+    # Since version 3 of the rules, zrun holds no host memory in the attempts after one that has run out of it.
     if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
         spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
-    spent.move = decision.move or spent.move
 
+    # A `move` puts ranks on another node, to show whether their failure follows them. Like a fault of the
+    # infrastructure, such an experiment does not count as an attempt without progress.
+    spent.move = decision.move or spent.move
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
         advanced = made_progress(attempt) or bool(decision.quarantine)
         spent.without_progress = 0 if advanced else spent.without_progress + 1
+
     if decision.charged is not None:
         spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
         # A class with an unlimited budget does not count toward `max_restarts` either.
