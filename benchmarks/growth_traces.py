@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.agent.decisions.exhaustion import blame_growth
-from zrun.agent.decisions.growth import GrowthDetector, Holder, Reading, Sample
+from zrun.agent.decisions.growth.detector import GrowthDetector
+from zrun.agent.decisions.growth.samples import Holder, Reading, Sample
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource, Role
 

@@ -13,9 +13,9 @@ from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
 from zrun.coordinator.jobs.record import parse_timestamp
+from zrun.coordinator.nodes.attempt_progress import VERIFY_EVERY_S
 from zrun.coordinator.nodes.attempt_start import ALIVE_S
 from zrun.coordinator.nodes.orders import OUTBOX_FRAMES, Link, OrderBook
-from zrun.coordinator.nodes.reports import VERIFY_EVERY_S
 from zrun.coordinator.quiet_nodes import IDLE_TIMEOUT_S
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag

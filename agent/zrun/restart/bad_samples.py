@@ -106,21 +106,21 @@ class BadSamples:
         # `rounds` sees whether the script trains between reads, and so learns which loaders it trains on.
         self._roles.rounds.before_read(record)
         _, error = yield
-        evidence = record.parts.get(PassEvidence)  # None if `request` has left the pass alone, as with a stream
-        has_failed = error is not None and not isinstance(error, StopIteration)
-        if has_failed and evidence is not None:
-            if isinstance(error, Exception) and _may_be_from_sample(error):
-                self._report(iterator, record, evidence, error)
-            return
-        self._roles.rounds.after_read(iterator, record, evidence, has_batch=error is None)
+        evidence = record.parts.get(PassEvidence)
 
-        # Remember a training sample that could be read, as the spare. Each pass renews it at its first read.
-        if error is not None or evidence is None:
-            return
-        if evidence.reads <= 1 or evidence.source not in self._spares:
-            batch = samples.as_numbers(record.indices)
-            if batch and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
-                self._spares[evidence.source] = batch[0]
+        if evidence is None:  # `request` has left the pass alone, as with a stream
+            self._roles.rounds.after_read(iterator, record, None, has_batch=error is None)
+        elif error is None:
+            self._roles.rounds.after_read(iterator, record, evidence, has_batch=True)
+            # Remember a training sample that could be read, as the spare. Each pass renews it at its first read.
+            if evidence.reads <= 1 or evidence.source not in self._spares:
+                batch = samples.as_numbers(record.indices)
+                if batch and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
+                    self._spares[evidence.source] = batch[0]
+        elif isinstance(error, StopIteration):  # the pass is over
+            self._roles.rounds.after_read(iterator, record, evidence, has_batch=False)
+        elif isinstance(error, Exception) and _may_be_from_sample(error):
+            self._report(iterator, record, evidence, error)
 
     def _report(self, iterator: Any, record: PassRecord, evidence: PassEvidence, error: Exception) -> None:
         """Attach a description of the bad sample to the error, if its index is known."""

@@ -106,26 +106,15 @@ class LaunchCommand(Command):
         return [*same, *super()._twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
-        """Compare with a run of a release up to 0.4.0. Return None if it cannot be this launch's."""
-        old = _read_old_launch(self, record.folder)
-        if old.word_differences is None:
-            return None
-        # The settings must be equal. The record has only a digest of them, together with the key of its launch.
-        if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
-            return None
-
-        variables = self.invocation.identity.variables
-        # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
-        unrecorded = old.launch.changing_variables
-        changed = old_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
-        # If one of them names a place for results, assume that the script now writes elsewhere.
-        has_moved = old.word_differences.has_moved or any(
-            variables[name].is_place for name in variables.keys() & unrecorded
-        )
-        return Differences(old.word_differences.words, changed, has_moved)
+        return _compare_with_old_run(self, record)
 
 
 # The records of releases up to 0.4.0
+#
+# They have no identity, but two files from which the comparison is pieced together:
+#
+#     launch-NODE.json (LaunchRecord)   the launch's words, and a `key` that stands for them
+#     command.json (CommandRecord)      its variables, and in `command`, one digest of that key and the settings
 
 
 def old_digest(spec: JobSpec, context: CommandContext) -> str:
@@ -140,6 +129,26 @@ class _OldLaunch(NamedTuple):
     """Today's job, as the old launch would have had it."""
     word_differences: Differences | None
     """How today's words differ from the old ones, or None if even their number does."""
+
+
+def _compare_with_old_run(command: LaunchCommand, record: CommandRecord) -> Differences | None:
+    """Compare with a run of a release up to 0.4.0. Return None if it cannot be this launch's."""
+    old = _read_old_launch(command, record.folder)
+    if old.word_differences is None:
+        return None
+    # The settings are equal if today's, together with the old key, give the recorded digest.
+    if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
+        return None
+
+    variables = command.invocation.identity.variables
+    # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
+    unrecorded = old.launch.changing_variables
+    changed = old_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
+    # If one of them names a place for results, assume that the script now writes elsewhere.
+    has_moved = old.word_differences.has_moved or any(
+        variables[name].is_place for name in variables.keys() & unrecorded
+    )
+    return Differences(old.word_differences.words, changed, has_moved)
 
 
 def _read_old_launch(command: LaunchCommand, folder: RunFolder) -> _OldLaunch:
@@ -159,7 +168,7 @@ def _assume_first_launch(command: LaunchCommand) -> _OldLaunch:
     """Stand in for a launch whose run directory is gone, so that only the record beside its checkpoints is left.
 
     This builds the key that a command's first launch, number 0, would have had with today's words. If the old words
-    were different, so was the key, and `_compare_old` rejects the run.
+    were different, so was the key, and `_compare_with_old_run` rejects the run.
     """
     key = digest([command.old_command, digest(command.spec.run), 0])
     return _OldLaunch(LaunchRecord(0, key=key), command.spec, Differences())

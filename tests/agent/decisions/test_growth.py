@@ -8,7 +8,8 @@ import pytest
 from benchmarks import growth_traces as traces
 
 from zrun.agent.decisions.exhaustion import blame_growth
-from zrun.agent.decisions.growth import GrowthDetector, Holder, Reading, Sample
+from zrun.agent.decisions.growth.detector import GrowthDetector
+from zrun.agent.decisions.growth.samples import Holder, Reading, Sample
 from zrun.agent.decisions.trend import Track
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource, Role

@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from zrun.agent.decisions.growth import Holder
+from zrun.agent.decisions.growth.samples import Holder
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
 from zrun.core.diagnosis.growth import Resource, Role
 from zrun.core.host.procfs import children

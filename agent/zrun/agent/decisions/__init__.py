@@ -4,7 +4,7 @@ Start with node.py, whose NodeMachine turns the events of events.py into the act
 state.py and attempt/, with one record per rank from rank.py. After every event, it calls the `drive_*` functions of
 start.py, finish.py, stop.py and others. Each examines the state, and appends the actions that are due to `state.out`.
 
-The agent consults the rest directly: partition.py about its lease, memory_budget.py about host memory, growth.py about
+The agent consults the rest directly: partition.py about its lease, memory_budget.py about host memory, growth/ about
 leaks, mirror_pace.py and mirror_placement.py about mirrors, idle_start.py about a stalled set-up, and pace.py about how
 often to poll.
 """

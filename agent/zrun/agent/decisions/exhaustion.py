@@ -1,7 +1,7 @@
 """Connects a rank's failure to a leak or a shortage that explains it.
 
 A rank that runs out of memory, files or /dev/shm fails at an arbitrary line, often with a misleading error. So
-`blame_growth` compares the error with the symptoms of each resource that was near its limit (growth.py).
+`blame_growth` compares the error with the symptoms of each resource that was near its limit (growth/).
 
 For example, a loader worker that has used up its open files makes the rank raise "received 0 items of ancdata". The
 failure then gets the limit and the leak that led to it, a `Growth`, and no longer names the batch as a suspect.

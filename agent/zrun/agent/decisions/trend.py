@@ -1,4 +1,4 @@
-"""Finds steady growth in a series of samples, for the leak detector in growth.py.
+"""Finds steady growth in a series of samples, for the leak detector in growth/.
 
 A job's use of memory is noisy, so a line through its samples would mislead. Instead, a window of time is split into
 equal parts, and the lowest sample of each part, its *floor*, must lie above that of the part before.

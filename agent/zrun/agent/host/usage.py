@@ -1,6 +1,6 @@
 """Measures the memory, files and shared memory of a job's ranks and their children, and the limits on them.
 
-The samples go to the leak detector in decisions/growth.py. A rank's *family* is its process and the descendants of
+The samples go to the leak detector in decisions/growth/. A rank's *family* is its process and the descendants of
 that, such as loader workers.
 
 A `Holder` is one part of a family: the rank's own process, its loader workers, or its other children. A `Reading` has a
@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from zrun.agent.decisions.growth import Holder, Reading, Sample
+from zrun.agent.decisions.growth.samples import Holder, Reading, Sample
 from zrun.agent.host import mappings
 from zrun.agent.host.vitals import SHM
 from zrun.core.diagnosis.growth import Resource, Role

@@ -1,6 +1,6 @@
 """Samples what an attempt's ranks use, and turns the growth detector's results into findings and evidence.
 
-The detector (decisions/growth.py) looks for leaks of memory, open files and /dev/shm. A leak that will reach its limit
+The detector (decisions/growth/) looks for leaks of memory, open files and /dev/shm. A leak that will reach its limit
 becomes a finding, and after a failure `shortages` says what was running out. `zruns` is the memory that zrun itself
 holds, which must not count as the job's.
 """
@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from zrun.agent.decisions.exhaustion import Shortages
-from zrun.agent.decisions.growth import GrowthDetector, Sample
+from zrun.agent.decisions.growth.detector import GrowthDetector
+from zrun.agent.decisions.growth.samples import Sample
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.usage import LiveRank, UsageMeter, ZrunMemory
 from zrun.core import env

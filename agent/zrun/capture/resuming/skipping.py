@@ -100,14 +100,18 @@ class StepLoopSkipper(Skipper):
         super().__init__(level, layers, loaded.facts.marks[-1])
         self.feeders: Feeders | None = None
         self.feeding: list[LoopPass] = []
-        """The restored DataLoaders from which the header reads. A LoopPass follows one whole `iter(loader)`."""
+        """The DataLoader iterators from which the header reads, once they are restored.
+
+        Each LoopPass stands for a whole `iter(loader)`, and so lasts for many passes of this loop.
+        """
         self.has_other_item = False
         """The saved pass was found, but the data come in another order."""
         self._loaded = loaded
+        """The save. Its `facts` have the `marks`, `counters` and `feeding` iterators that the loops had then."""
         self._loader_passes = loader_passes
         self._begun_in_set_up = begun_in_set_up
-        self._spans_epochs = False
-        """The header reads from a DataLoader's iterator that was made before the loops, and so outlasts an epoch."""
+        self._has_spare_stand_ins = False
+        """This loop may not use up all stand-ins, so the generators' counters can also identify its saved pass."""
 
     def trace_header(self, frame: FrameType) -> None:
         """Collect the feeders while the header produces its next item. `is_saved_pass` ends the trace."""
@@ -123,7 +127,8 @@ class StepLoopSkipper(Skipper):
         saved_indexes = self._loaded.facts.feeding
         if loop_pass in self.feeding or len(self.feeding) >= len(saved_indexes):
             return
-        self._spans_epochs |= loop_pass in self._begun_in_set_up
+        # An iterator that was made before the loop over the epochs also has stand-ins for the earlier epochs.
+        self._has_spare_stand_ins |= loop_pass in self._begun_in_set_up
 
         index = saved_indexes[len(self.feeding)]
         try:
@@ -149,10 +154,12 @@ class StepLoopSkipper(Skipper):
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
         elif saved.feeding:  # such as `prefetch(loader)`
-            is_saved = has_all_loaders and (served_all_stand_ins or (counters_agree and self._relies_on_counters()))
+            # The saved pass normally comes with the last stand-in.
+            is_found_by_counters = counters_agree and self._has_spare_stand_ins and self._has_counters()
+            is_saved = has_all_loaders and (served_all_stand_ins or is_found_by_counters)
         else:  # such as a list of batches, or a generator
             is_saved = digest == self._saved_digest and counters_agree
-            if is_saved and not self._is_told_by_feeders(self.feeders):
+            if is_saved and not self._feeders_tell_passes_apart(self.feeders):
                 self._check_unique()
         if not is_saved:
             return False
@@ -165,16 +172,10 @@ class StepLoopSkipper(Skipper):
         self.has_other_item = served_all_stand_ins and digest != self._saved_digest
         return True
 
-    def _relies_on_counters(self) -> bool:
-        """Return whether the generators' counters must identify the saved pass, although the header reads a loader.
+    def _has_counters(self) -> bool:
+        return any(variables for _offset, variables in self._loaded.facts.counters)
 
-        The saved pass normally comes with the last stand-in. But an iterator that was made before the loop over the
-        epochs also has stand-ins for the earlier epochs, which this loop will not use up.
-        """
-        has_counters = any(variables for _offset, variables in self._loaded.facts.counters)
-        return self._spans_epochs and has_counters
-
-    def _is_told_by_feeders(self, feeders: Feeders) -> bool:
+    def _feeders_tell_passes_apart(self, feeders: Feeders) -> bool:
         """Return whether the generators' variables tell equal items apart, so that a match can be trusted.
 
         zrun never saves in a loop's first pass. If that pass matches already, two passes evidently look the same.

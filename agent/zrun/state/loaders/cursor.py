@@ -168,11 +168,12 @@ class Cursor:
 
         """
         # A `track` counts the batches of a running pass. If a wrapper has begun one already, it is too late to seek.
-        has_begun = any(cursor.track is not None for cursor in self._cursors)
-        cursors_with_state = [] if has_begun else list(zip(self._cursors, self._saved, strict=False))
+        is_too_late = any(cursor.track is not None for cursor in self._cursors)
+        cursors_with_state = [] if is_too_late else list(zip(self._cursors, self._saved, strict=False))
         self._saved = []
         self.close()
 
+        # A rank that has nothing to seek must still take part in the agreement.
         outcomes = []
         if unread:
             outcomes = [loader_seek.seek(cursor, saved, unread, reading) for cursor, saved in cursors_with_state]
@@ -180,15 +181,14 @@ class Cursor:
 
         # A failed seek is never kept. A doubtful one is, if reading again would take long and the job is not strict.
         is_kept = keeps_seek(self.outcome, strict=self._rank.settings.strict)
-        if not is_kept:
+        if is_kept:
+            self._omit_set_epoch()
+        else:
             self._return_to_start(cursors_with_state, reset, reading)
-        elif self._patches is not None:
-            # Accelerate calls set_epoch() when its pass begins, which could return the stream to its start.
-            for loader in self.loaders:
-                dispatch.omit_set_epoch(loader, self._patches)
-        if unread and cursors_with_state:
+
+        if outcomes:
             self._report(unread, is_kept=is_kept)
-        if not has_begun:
+        if not is_too_late:
             self.begin_pass()
         return is_kept
 
@@ -198,6 +198,12 @@ class Cursor:
         if self._gather is not None:
             rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
             self.outcome = combine([SeekOutcome(*values) for values in rank_outcomes])
+
+    def _omit_set_epoch(self) -> None:
+        """Keep Accelerate from calling set_epoch() as its pass begins, which could return the stream to its start."""
+        if self._patches is not None:
+            for loader in self.loaders:
+                dispatch.omit_set_epoch(loader, self._patches)
 
     def _return_to_start(
         self, pairs: list[tuple[LoaderCursor, dict[str, Any]]], reset: Callable[[], None], reading: Reading

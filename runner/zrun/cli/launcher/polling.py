@@ -68,21 +68,29 @@ class CoordinatorPoller:
             self._display.message(self._describe_outage())
         if cause := self._target.crash_loop():
             self._display.notice(cause)
+        self._raise_if_gone(now - self._unreachable_since, supervisor)
+        return None
 
+    def _raise_if_gone(self, outage_s: float, supervisor: StartedSupervisor | None) -> None:
+        """Raise ZrunError if the run has no supervisor to restart its coordinator, and none has come in time."""
         folder = self._target.folder
+        # `coordinator` is the address of a standalone one. That has no supervisor, and is waited for indefinitely.
         is_unsupervised = folder is not None and not self._target.coordinator and not is_supervised(folder)
         if supervisor is not None:
             supervisor.poll()  # reaps it if it has exited
-        may_get_new_supervisor = folder is not None and is_unsupervised and living_children(folder)
+        if folder is None or not is_unsupervised:
+            return
+
+        may_get_new_supervisor = living_children(folder)
         patience_s = REPLACED_WITHIN_S if may_get_new_supervisor else GONE_AFTER_S
-        if folder is not None and is_unsupervised and now - self._unreachable_since >= patience_s:
-            if self._outside_allocation:
-                raise UnreachableError(f"{self._target.job}: its first node does not answer")
-            raise ZrunError(
-                f"{self._target.job}: neither its coordinator nor its supervisor is alive ({explain_failure(folder)})",
-                self._target.resume_hint(),
-            )
-        return None
+        if outage_s < patience_s:
+            return
+        if self._outside_allocation:
+            raise UnreachableError(f"{self._target.job}: its first node does not answer")
+        raise ZrunError(
+            f"{self._target.job}: neither its coordinator nor its supervisor is alive ({explain_failure(folder)})",
+            self._target.resume_hint(),
+        )
 
     def _describe_outage(self) -> str:
         message = "the coordinator does not answer; waiting for it"

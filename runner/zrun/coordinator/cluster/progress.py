@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from zrun.coordinator.cluster.isolation import JobErrorGuard
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.nodes.reports import VERIFY_EVERY_S
+from zrun.coordinator.nodes.attempt_progress import VERIFY_EVERY_S
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import ProgressVerified
 

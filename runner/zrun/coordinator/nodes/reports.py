@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zrun.coordinator.nodes.attempt_start import derive_start
+from zrun.coordinator.nodes.attempt_progress import derive_progress
 from zrun.coordinator.nodes.event_summary import Assignment, EventSummary
 from zrun.coordinator.nodes.roll_call import call_roll
 from zrun.coordinator.nodes.table import NodeEntry, NodeTable
@@ -19,7 +19,6 @@ from zrun.decisions.events import (
     CheckpointsPruned,
     Event,
     NodeHeard,
-    ProgressVerified,
     ProtectionReported,
     RankEnded,
     RiskReported,
@@ -30,17 +29,17 @@ from zrun.wire.metrics import is_news, with_course
 from zrun.wire.report import MAX_FILES, Doing, JobReport
 from zrun.wire.risks import should_add
 
-VERIFY_EVERY_S: Final = 10.0
-"""Progress is journaled at most this often while an attempt runs."""
 IDLE: Final = JobReport(doing=Doing.IDLE, attempt=0, seen=0)
 _STATE_FIRST: Final = frozenset({Doing.SETUP, Doing.STARTING, Doing.RUNNING})
-_OVER: Final = frozenset({Doing.FAILED, Doing.FINISHED, Doing.IDLE})
 
 
 def derive_events(
     job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment, now: float
 ) -> list[Event]:
-    """Return the new events in this node's latest report, in the order that the job machine requires."""
+    """Return the new events in this node's latest report, in the order that the job machine requires.
+
+    `node_entry` is the node's entry in the `table` of all nodes. `assignment` is the job's newest attempt.
+    """
     report = node_entry.job(job) or IDLE
     events: list[Event] = []
     # The attempt is 0 if the node has none of this job.
@@ -52,14 +51,8 @@ def derive_events(
         events += _bad_losses(summary, report)
         events += summary.new_findings(report.attempt, report.findings)
 
-    # Finding the job's progress scans the heartbeats (`rows`) of all its ranks, so it is rate-limited.
     if report.attempt == assignment.attempt:
-        is_urgent = report.doing in _OVER and summary.is_first_or_last_end(node_entry.node, assignment)
-        if is_urgent or summary.may_scan_rows(len(assignment.nodes), now):
-            summary.looked_at = now
-            done = _done_by_all(job, summary, node_entry, table, assignment)
-            if done is not None:
-                events += _progress(job, summary, report, done=done, table=table, assignment=assignment, now=now)
+        events += derive_progress(job, summary, node_entry, report=report, table=table, assignment=assignment, now=now)
 
     if report.failures and summary.failures.get((node_entry.node, report.attempt)) != report.failures:
         events.append(
@@ -206,45 +199,3 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
         if updated_loss != known:
             events.append(BadLossReported(report.attempt, updated_loss))
     return events
-
-
-# --- start and progress
-
-
-def _done_by_all(
-    job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment
-) -> int | None:
-    """Return the newest step completed by all ranks, or None if this node's report cannot have advanced it."""
-    node_step = node_entry.completed_of(job, assignment.attempt)
-    if node_step is None:
-        return None
-    # The job is no further than this node, so if the node's step is journaled already, no scan can find news.
-    if summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified:
-        return None
-    return table.completed(job, assignment.attempt, assignment.nodes)
-
-
-def _progress(
-    job: str, summary: EventSummary, report: JobReport, done: int, table: NodeTable, assignment: Assignment, now: float
-) -> list[Event]:
-    """Return start and progress events. `done` is the newest step completed by all ranks."""
-    events: list[Event] = []
-    # A start that was journaled without a resumed step is journaled again if the script loads its state later on.
-    if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, done)):
-        rows = table.rows(job, assignment.attempt, assignment.nodes) or {}
-        ranks = [row for node_rows in rows.values() for row in node_rows]
-        started = derive_start(job, summary, ranks, table, assignment, now)
-        if started:
-            events.append(started)
-
-    if done and summary.verified < (assignment.attempt, done):
-        is_first = summary.verified[0] != assignment.attempt
-        if is_first or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
-            events.append(ProgressVerified(assignment.attempt, done))
-    return events
-
-
-def _resumed_late(report: JobReport, done: int) -> bool:
-    """Whether a plain loop has loaded its checkpoint after some steps, and has completed the next step since."""
-    # A resumed step without a tier, such as memory or disk, means that the script has done the loading itself.
-    return bool(report.resumed_step) and not report.resumed_tier and done > (report.resumed_step or 0)

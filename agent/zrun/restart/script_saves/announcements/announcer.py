@@ -61,7 +61,7 @@ class Announcer:
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
-        rank.pollers.append(rank.part(SizeTerms).poll)
+        rank.pollers.append(rank.part(SizeTerms).poll)  # measures the pace of steps, which announcements need
         rank.pollers.append(guard.wrap(self._poll))
         script_hooks_of(rank).failed.append(guard.wrap(self._at_error))
         atexit.register(guard.wrap(self._announce_last_save))
@@ -72,7 +72,7 @@ class Announcer:
         if entry["event"] == "stepped":
             self._saved_at = time.monotonic()
         elif entry["event"] == "written" and training_of(self._rank).in_training_thread():
-            self._judge.note_optimizers()
+            self._judge.note_optimizers()  # whether they have any state that the save should hold
         self._pending.entries.append(entry)
         if entry["event"] == "continued":
             self._review()
@@ -92,9 +92,9 @@ class Announcer:
         # `announces_saves` is set if a save adapter reports the program's saves itself.
         if not training_of(self._rank).announces_saves:
             # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
-            self._announce_finished(narrow(save, recent_saves))
+            self._announce_complete(narrow(save, recent_saves))
 
-    def _announce_finished(self, save: saves.Save) -> None:
+    def _announce_complete(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
         earlier = self._newest or self._loaded_save
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
@@ -107,7 +107,7 @@ class Announcer:
         interval_s = time.monotonic() - self._saved_at
         self._saved_at += interval_s
         self._newest = save
-        self._origin.compare_with(save)
+        self._origin.compare_with(save)  # did the set-up read a file that is named like one of this save?
         # Publish how many saves have finished, and at what interval.
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)

@@ -96,6 +96,13 @@ def update_verdict(context: EventContext) -> None:
             context.set_reason(incident.headline)
 
 
+def _is_planned_departure(incident: Incident) -> bool:
+    """Return whether a node's announced departure explains every failure in the incident."""
+    announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
+    # The weights from ECHO on are those of ranks that have only lost a peer, or that zrun has ended.
+    return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
+
+
 def _failures_to_judge(job: Job, incident: Incident) -> list[Failure]:
     failures = incident.failures
     # The surviving nodes have stopped their ranks for lack of a coordinator, which is no failure of theirs.
@@ -108,28 +115,11 @@ def _failures_to_judge(job: Job, incident: Incident) -> list[Failure]:
 
 
 def _explain_roll_call(incident: Incident, verdict: Verdict) -> Verdict:
-    # `because` lists the verdict's reasons, the main one first. The roll call's reasons go right after that one, unless
-    # the suspicion itself has named the mismatched collectives.
+    """Add the roll call's reasons, unless the hang detector has already named the mismatched collectives."""
     names_mismatch = incident.suspected is not None and incident.suspected.kind == "mismatched"
     if incident.roll is not None and not (names_mismatch and verdict.fault is FaultClass.HANG):
-        return replace(verdict, because=(*verdict.because[:1], *incident.roll.because, *verdict.because[1:]))
+        return _after_main_reason(verdict, incident.roll.because)
     return verdict
-
-
-def _is_planned_departure(incident: Incident) -> bool:
-    """Return whether a node's announced departure explains every failure in the incident."""
-    announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
-    # The weights from ECHO on are those of ranks that have only lost a peer, or that zrun has ended.
-    return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
-
-
-def _ran_before(job: Job) -> bool:
-    return any(attempt.started_at is not None for attempt in job.attempts)
-
-
-def lost_coordinator(job: Job) -> bool:
-    """Return whether the coordinator went down together with a node of the current attempt."""
-    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
 
 
 def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
@@ -139,7 +129,21 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
     if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
         return verdict
     reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
-    return replace(verdict, because=(*verdict.because[:1], reason, *verdict.because[1:]))
+    return _after_main_reason(verdict, [reason])
+
+
+def _after_main_reason(verdict: Verdict, reasons: Sequence[str]) -> Verdict:
+    """Insert further reasons into the verdict's list, `because`, in which the main reason stays first."""
+    return replace(verdict, because=(*verdict.because[:1], *reasons, *verdict.because[1:]))
+
+
+def _ran_before(job: Job) -> bool:
+    return any(attempt.started_at is not None for attempt in job.attempts)
+
+
+def lost_coordinator(job: Job) -> bool:
+    """Return whether the coordinator went down together with a node of the current attempt."""
+    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
