@@ -224,7 +224,7 @@ class Attempt:
             DumpTarget(
                 worker,
                 self.paths.spool_dir / f"rank-{worker.rank}.stacks",
-                self.watched.ring(worker.rank),
+                self.watched.ring(worker.rank),  # its recent collectives
                 worker.last_lines or self.logs.last_lines(worker.rank),
             )
             for worker in workers
@@ -237,6 +237,7 @@ class Attempt:
         workers = {target.worker.rank: target.worker for target in targets}
         responsive = {rank: worker.pid for rank, worker in workers.items() if worker.pid and worker.is_responsive(now)}
 
+        # `into` may be on stalled storage. So the files go to a local folder, from which a thread moves them.
         with self._storage.staged(into) as staging:
             stacks, _ = await asyncio.gather(
                 monitor_stacks.collect(targets, staging, node, now, self._redactor()),
@@ -246,11 +247,13 @@ class Attempt:
                     self.paths.spool_dir,
                     staging,
                     node,
+                    # A rank with a fatal error is exiting, so its answer is not awaited.
                     leaving=lambda rank: workers[rank].fatal_error is not None,
                 ),
             )
 
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
+        # The monitor uses each rank's `own` stack, without those of its loader's workers, to tell whether it works.
         self.watched.stack_activity.record(stacks.own, self.watched.read(), time.monotonic())
         return stacks
 

@@ -81,7 +81,7 @@ class Capture:
         self.files = files
         """Records which files the loop changes, because a resume does not roll those back."""
         self.passes = Passes(rank)
-        """Follows the iterators of DataLoaders, each of which is one pass over the data."""
+        """Follows the iterators of the script's DataLoaders."""
         self.reentry: Reentry | None = None
 
         self._start = start
@@ -200,10 +200,12 @@ class Capture:
     def _trace_if_due(self, innermost: FrameType) -> None:
         """Start the trace to the safe point, if a save is due and all ranks can trace."""
         loop = self._loop
+        # zrun saves only one nest, so it could not resume a script that also takes steps after it.
         if self._stage is _CaptureStage.LEFT or not self._is_inside(innermost):
             raise RefusalError(f"the script trains outside the loop at {loop.nest.levels[0].place} too")
 
-        # Warn if the start of the epoch, which a resume would run again, has written a file.
+        # The *prologue* is the code of an epoch before its step loop. A resume runs it again, so warn if it has
+        # written a file.
         if loop.prologue is not None:
             loop.prologue.report()
         # Before the first safe point there is no saver, and a trace is needed to create it.
@@ -256,19 +258,19 @@ class Capture:
         self._leave(failed=True)
 
     def _end_step(self) -> None:
-        """Let the savers act, and then release the frame and the state that were held for this step."""
+        """Save the state if that is due. Then let go of the frame and the state that were held for this step."""
         loop = self._captured
         assert loop is not None
         try:
             if self._stage is _CaptureStage.SAVING:
-                self._training.end_step()
+                self._training.end_step()  # this calls `loop.saver`
         finally:
             if loop.saver is None:  # the saving has not begun, or has just been switched off
                 loop.state.leave()
             else:
-                if loop.state.was_taken:
+                if loop.state.was_taken:  # a snapshot or a checkpoint has read it
                     self.files.recorder.state_taken()
-                loop.saver.depart()
+                loop.saver.depart()  # this includes `loop.state.leave()`
 
     # Resuming
 
@@ -285,11 +287,16 @@ class Capture:
         self._stage = _CaptureStage.SEARCHING
 
     def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
-        """Begin to save again, now that the script is at the top of the saved pass. Collective."""
+        """Begin to save again, now that the script is at the top of the saved pass. Collective.
+
+        `is_exact` says that the ranks have found no difference between the restored state and the saved one.
+        """
         loop = self._loop
         resume = self._resume
         assert resume is not None
         assert loop.components is not None
+
+        # Set the loop up as `_find_nest`, `_arrived` and `_begin_saving` do in a first attempt.
         step = resume.values["step"]
         loop.nest.bind(frame, self._on_nest_left)
         loop.state.reach(frame, feeders)
@@ -314,9 +321,10 @@ class Capture:
     # are several ways to notice it, which all lead to `_leave`.
 
     def _poll(self, at_boundary: bool) -> None:
-        """Notice that the script has left the nest, or that a requested stop is overdue.
+        """Check periodically whether the script is still inside the nest.
 
-        The former is checked between steps, `at_boundary`, and the latter from the watcher thread.
+        Between steps (`at_boundary`), the saving ends if it is not. The other calls come from the watcher thread, which
+        gives up a requested stop that has waited too long for a safe point.
         """
         if self._stage is not _CaptureStage.SAVING:
             return

@@ -257,6 +257,7 @@ class CommandPart(RunObserver):
                 launches.write(f"{folder.job}\n")
 
         if (earlier := self._read_earlier(folder)) is not None:
+            # A previous launch of this command has saved new files (see `finish`). This run may build on the old ones.
             if self._command_folder.notes("trained"):
                 self._say("zrun: warning: this launch resumes, although an earlier one has run again; see --fresh")
             with suppress(OSError):

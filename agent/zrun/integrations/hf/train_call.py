@@ -177,8 +177,11 @@ class TrainCall:
         return [candidate for candidate in checkpoints.list_checkpoints(output) if candidate.step <= limit]
 
     def _prepare_checkpoint(self, path: str, stack: ExitStack, *, may_be_of_job: bool) -> None:
-        """Prepare for Trainer's loading of its own checkpoint."""
-        self._checkpoints.report_omissions(path)
+        """Prepare for Trainer's loading of its own checkpoint.
+
+        `may_be_of_job` says that an earlier attempt has written it, or that ZrunCallback may have chosen such a one.
+        """
+        self._checkpoints.report_omissions(path)  # state that it lacks, such as a second model
         if may_be_of_job:
             # The job has recorded its position in samples, which is needed if the global batch has changed.
             data_position = find_samples(self._checkpoints, path, self.trainer.args.world_size)
@@ -206,11 +209,12 @@ class TrainCall:
 
         is_finished = False
         if self.loop is not None:
-            # The loop tells whether zrun's state is that of the last step. If the global batch has changed, the
-            # remaining steps may need another number of epochs.
+            # zrun's own state may be that of the last step.
             is_finished = self.loop.plan(plan, loader)
+            # If the global batch has changed, the remaining steps may need another number of epochs.
             plan = self.loop.resize.adapt(plan)
         if self._trainer_checkpoint and rank.attempt > 1:
+            # The restart loads Trainer's checkpoint instead of zrun's state, so that checkpoint decides.
             with guard:
                 is_finished = is_final_checkpoint(self.trainer, self._trainer_checkpoint, plan.max_steps)
 

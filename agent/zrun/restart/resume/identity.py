@@ -26,18 +26,18 @@ _begun_ids: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 
 class TrainingMatch(StrEnum):
-    """How a training relates to earlier attempts, and to the one whose state zrun has saved."""
+    """How this call relates to the *saved* training, to which zrun's newest own state belongs."""
 
     CONTINUES = "continues"
-    """An earlier attempt began it, and the script asks only for its newest state."""
+    """An earlier attempt began this training, and the script asks only for its newest state."""
     BEGINS = "begins"
     """The training is new, or the script asks for another starting point."""
     REPEATS = "repeats"
-    """An earlier attempt began it too, but the saved one comes later, and may still be resumed."""
+    """The script runs an earlier training again, on its way to the saved one. zrun leaves the state for that one."""
     PRECEDES = "precedes"
-    """The training is new, and the saved one may still be resumed later in this attempt."""
+    """The training is new, but the script may still come to the saved one. zrun leaves the state here too."""
     ABANDONS = "abandons"
-    """The training replaces the saved one, and nothing else is going to report that."""
+    """The training takes the place of the saved one. The caller must report that the state goes unused."""
 
 
 class TrainingIdentity:
@@ -72,9 +72,11 @@ class TrainingIdentity:
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier)
         self._call = call
+
         # Without a certain match, there may still be several trainings that this call could be.
         same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
-        # The call may also replace a training that was made by the same line.
+        # If the user has changed the model, say, nothing matches. The call is then checked against the interrupted
+        # training of the same line, which it replaces.
         predecessor = same_training or call_matching.replaced(call, earlier, begun_ids)
         self._check_against(predecessor, is_same=same_training is not None)
 
@@ -157,6 +159,7 @@ class TrainingIdentity:
         """Compare this call with the training that it continues (`is_same`) or replaces, if that was interrupted."""
         if predecessor is not None and not predecessor.finished:
             self._run_check.compare_with(self._call, predecessor)
+        # This compares with the training that `compare_with` was given, and does nothing if there was none.
         warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
         self._run_check.compare_settings(self._call.settings, warning if is_same else "")
 

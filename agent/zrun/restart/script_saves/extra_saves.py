@@ -81,7 +81,7 @@ class ExtraSaves:
         return any(record.path == name and record.fits_stamp() for record in self._records)
 
     def find_reason_to_keep(self, path: str | Path) -> str:
-        """Return why a new save must not take the place of `path`, or "" if it may."""
+        """Return why a new save must not replace the one at `path`, such as a file that was added there, or ""."""
         changes = describe_changes(name_of(path), self._records)
         return deletion.find_reason_to_keep(SavedState(changes=changes), Occasion.REWRITTEN)
 
@@ -90,7 +90,7 @@ class ExtraSaves:
         return (path for path in paths if path.parent == folder and path in self)
 
     def facts_of(self, path: str | Path) -> dict[str, Any] | None:
-        """Return what was recorded with the newest extra save at `path`, even if that is gone."""
+        """Return the `facts` given to `record` for the newest extra save at `path`, even if that is gone."""
         name = name_of(path)
         return next((record.facts for record in reversed(self._records) if record.path == name), None)
 
@@ -101,7 +101,16 @@ class ExtraSaves:
         return self.user_requests.receive(step)
 
     def record(self, path: str | Path, step: int, *, requested: bool, files: Path | None = None, **facts: Any) -> None:
-        """Enter an extra save. `files` is where it is now, if it has yet to be renamed to `path`. Raises OSError."""
+        """Enter an extra save. Raises OSError.
+
+        Args:
+            path: Its final path.
+            step: The step that it holds.
+            requested: The user has asked for it, so a newer checkpoint does not replace it.
+            files: Where its files are now, if it has yet to be renamed to `path`.
+            facts: Whatever the program's adapter wants to get back from `facts_of`.
+
+        """
         name = name_of(path)
         record = ExtraRecord(
             path=name,
@@ -112,7 +121,7 @@ class ExtraSaves:
             facts=facts,
             files=None,
         )
-        with suppress(OSError):  # it is then never deleted
+        with suppress(OSError):  # without a list of its files, the save is never deleted
             record = record._replace(files=take_inventory(files or name))
         self._spared.discard(name)
         self._enter(record)
@@ -155,6 +164,7 @@ class ExtraSaves:
         superseded_names = []
         newest_records = {record.path: record for record in self._records}
         for name, record in newest_records.items():
+            # The record gives a reason to keep a save that the user has requested, or whose step is beyond `step`.
             if record.series != series or record.find_reason_to_keep(step) or name in self._spared:
                 continue
             contains_newer = Path(newer).is_relative_to(name)
@@ -263,6 +273,7 @@ def name_of(path: str | Path) -> str:
 
 
 def _is_empty_prefix(url: str) -> bool:
+    """Whether the object store is known to have nothing below `url`."""
     with suppress(OSError):
         return not take_inventory(url)
     return False

@@ -1,14 +1,11 @@
 """Returns one loader over a stream to its saved batch after a restart, from what its LoaderCursor has saved.
 
-A *mark* is the stream's own state_dict() before some batch. Say that a save after batch 1000 has a mark at 900, and
-that the first 997 batches are `unread`, which means that the caller does not read them again:
+A stream cannot skip by index. So the cursor has saved a *mark*, which is the stream's own state_dict() before some
+batch. To get to batch 997 with a mark at 900, `seek` loads the mark and reads 97 batches. Their digests show whether
+the stream has really continued there.
 
-1. `seek` loads the mark, reads up to 997, and compares the batches' digests with the saved ones.
-2. If the ranks keep the seek, the framework gets that open pass. The caller reads and drops three more batches.
-3. Otherwise the cursor's `undo` drops it. `rewind` then tries to open a pass at the *origin*, the mark before the first
-   batch, from which the caller reads all 1000.
-
-cursor.py calls these for each loader, and has the ranks agree on the result.
+cursor.py calls `seek` for each loader, and has the ranks agree on the result. If they reject it, it calls `rewind`, and
+the epoch is read again from its first batch.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -34,9 +31,10 @@ Reading = Callable[[int], AbstractContextManager[object]]
 
 
 def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: Reading) -> SeekOutcome:
-    """Try to start a pass after `unread` batches of the framework. Call `undo` unless that pass is used.
+    """Try to open an iterator that has skipped the framework's first `unread` batches.
 
-    `saved` comes from the cursor's `state_dict`. `reading(position)` is the caller's context manager around each read.
+    The cursor keeps that iterator for the framework. If it is not to be used, call `cursor.undo()`.
+    `saved` comes from the cursor's `state_dict`.
     """
     # An `obstacle` is the reason why a stream can have no marks.
     if not cursor.source.obstacle:
@@ -44,6 +42,7 @@ def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: R
     if not cursor.rank_reads:
         return SeekOutcome(Quality.IDLE)  # rank 0 reads for this rank
 
+    # The factor is normally 1. It is larger if this rank also reads the other ranks' batches.
     target = unread * cursor.reads_per_batch
     if cursor.source.obstacle or not saved.get("mark"):
         return SeekOutcome(Quality.FAILED, cursor.source.obstacle or saved.get("obstacle", ""))
@@ -52,12 +51,13 @@ def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: R
 
     mark = Mark(**saved["mark"])
     outcome = _open_and_check(cursor, mark, target, saved, reading)
+    # The cursor has not seen the skipped batches, so it takes its records of them from the earlier attempt.
     cursor.inherit(saved)
-    return outcome._replace(read_s=saved["read_s"])
+    return outcome._replace(read_s=saved["read_s"])  # how long reading from the epoch's start would take
 
 
 def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, reset: Callable[[], None]) -> None:
-    """Give a stream the state with which it began the epoch, if that leads to the epoch's first batch.
+    """Load the *origin*, the mark with which the stream began the epoch, if that leads to the epoch's first batch.
 
     After a trial read, `reset` returns the random generators and the datasets' attributes to the epoch's start.
     """
@@ -82,7 +82,10 @@ def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, res
 def _open_and_check(
     cursor: LoaderCursor, mark: Mark, target: int, saved: Mapping[str, Any], reading: Reading
 ) -> SeekOutcome:
-    """Load the mark and read up to `target`. If the stream raises, a read from its start will show that again."""
+    """Load the mark, read up to `target`, and judge those batches.
+
+    An error of the stream only fails the seek. If the seek was not its cause, the read from the start raises it again.
+    """
     counting = Patches(cursor.patches.feature, cursor.patches.module)
     counting.around("_BaseDataLoaderIter.__next__", partial(_count_from, cursor, mark))
     try:

@@ -20,8 +20,9 @@ from zrun.watch.rank.consensus import Consensus
 class SnapshotExchange:
     """Times this rank's steps, and all that snapshots cost it. `node_ranks` is the number of ranks on its node.
 
-    The rank collects its costs as *uncharged*. At each meeting at which all ranks are ready for a snapshot, those of
-    the slowest rank are charged to the total, and every rank starts again from zero.
+    The total cost decides how often the job can afford a snapshot, so it must be equal on all ranks. A rank therefore
+    keeps its own costs as *uncharged* at first. Say that a snapshot has paused rank 0 for 0.3 s and rank 1 for 0.5 s.
+    At the next meeting at which both are ready, each adds 0.5 s to the total, and sets its uncharged time to zero.
 
     Call `step_done` after each step. For a snapshot, call `await_devices` and `meet`, and then copy inside `pause`.
     """
@@ -34,6 +35,8 @@ class SnapshotExchange:
         self._began_at = time.perf_counter()
         self._continued_at = self._began_at
         """The end of the last meeting or pause."""
+
+        # `_step_s` is the mean duration of the steps since this time and step.
         self._steps_timed_from = self._began_at
         self._timed_from_step = resumed
         self._step_s = 1e-6
@@ -83,8 +86,15 @@ class SnapshotExchange:
     ) -> Readiness:
         """Exchange the ranks' measurements, and return the worst of each. Collective.
 
-        `device_s` is the delay on the device from an *overlapped* snapshot, which is copied during the next step.
-        `last_step` is the step with which the training will end, or 0 if that is unknown.
+        Args:
+            snapshots: This rank's snapshots, which take turns in two *slots* of host memory.
+            step: The step that has just ended.
+            accumulating: The rank is accumulating gradients, so it is not ready for a snapshot.
+            device_s: The delay on the device from an *overlapped* snapshot, which is copied during the next step.
+            last_step: The step with which the training will end, or 0 if that is unknown.
+            mirror_wait_s: How much longer the agents need to copy the previous snapshot to another node.
+            slot: The state of the slot that is written next.
+
         """
         started = time.perf_counter()
         is_sealing = snapshots.sealing  # a thread is still adding the previous snapshot's digests
@@ -96,6 +106,7 @@ class SnapshotExchange:
         # Several meetings may follow one snapshot, which must be charged only once.
         new_snapshot = previous if previous is not self._last_charged else None
         new_cost_s = self._uncharged_pauses_s if new_snapshot is None else self._cost_of(new_snapshot, device_s)
+        # The time for allocating a slot is reported apart, because later snapshots reuse the slot.
         setup_s = new_snapshot.setup_s if new_snapshot is not None else 0.0
 
         readings = RankReadings(
@@ -113,8 +124,9 @@ class SnapshotExchange:
             mirror_wait_s=mirror_wait_s,
             snapshot_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
             overlapped_s=previous.overlapped_s if previous is not None else 0.0,
-            torn=previous is not None and previous.torn,
+            torn=previous is not None and previous.torn,  # an overlapped copy had to be discarded
             bytes=previous.bytes * self._node_ranks if previous is not None else 0,
+            # The shortest time is wanted here, since only the last rank to arrive has not waited for the others.
             negated_meeting_s=-self._last_meeting_s,
         )
         worst = RankReadings(*self._consensus.largest(readings))
@@ -122,7 +134,7 @@ class SnapshotExchange:
         self._continued_at = time.perf_counter()
         self._last_meeting_s = self._continued_at - started
         self._costs.charge(worst)
-        if not worst.not_ready:
+        if not worst.not_ready:  # all ranks are ready, so their costs are in the total now
             self._uncharged_pauses_s = 0.0
             self._last_charged = previous
             self._timed_from_step = step

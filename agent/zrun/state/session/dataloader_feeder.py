@@ -69,7 +69,9 @@ class DataLoaderFeeder(Feeder):
         self.dataset: Any = self._data.dataset
         self.sampler = self._data.sampler
         self._shuffle = EpochShuffle(self._data)
+        """Repeats an epoch's order. Its `saved` holds the restored `sampler_state()`, until a pass opens with it."""
         self._seeding = EpochSeeding(context)
+        """Provides the seeds of each epoch and each read."""
         self._length = loader_parts.length_of(loader)
 
         self.epoch = self.batch_index = 0
@@ -227,6 +229,8 @@ class DataLoaderFeeder(Feeder):
         cursor = progress.cursor
         if rank_state is not None and self._has_same_ranks(rank_state["cursor"]["dataloader"]["layout"]):
             cursor = rank_state["cursor"]
+
+        # The epoch is kept in any case, but the batch within it only if the data is the same.
         self.skipped = list(progress.quarantined)
         self._ordinal = cursor.get("ordinal", progress.step)
         self.epoch = cursor.get("epoch", progress.step // self.length if self.length else 0)
@@ -240,9 +244,9 @@ class DataLoaderFeeder(Feeder):
         if rank_state is not None:
             self._resizer.load(rank_state.get("samples"), progress.step)
         self._begin_resizer()
-        if self._resizer.is_resized:
+        if self._resizer.is_resized:  # the global batch has changed
             self._follow_resize()
-        elif saved_loader["layout"] != self._layout:
+        elif saved_loader["layout"] != self._layout:  # the ranks or the loader's settings have changed
             self._rescale(saved_loader["length"])
         elif rank_state is not None:  # the ordinary resume, in which nothing has changed
             self._seeding.script_seeds = GlobalSeeds(*rank_state["seeds"])
@@ -260,7 +264,7 @@ class DataLoaderFeeder(Feeder):
         if cursor.get("job") == env.get(env.JOB):
             self._inherited = cursor.get("inherited", [])
         else:
-            self._inherited = cursor.get("skip", [])
+            self._inherited = cursor.get("skip", [])  # all that the other job was skipping
         self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
 
     def _has_same_ranks(self, saved_layout: list[int | None]) -> bool:
@@ -297,6 +301,7 @@ class DataLoaderFeeder(Feeder):
         An indexed loader keeps its fraction of the epoch, so batch 30 of 100 becomes 15 of 50. A stream starts over.
         """
         self._shuffle.keep_only_shared_state()
+        # Even at batch 0, samples may repeat, because another rank's stream may have been in the middle of an epoch.
         others_may_be_inside_epoch = self._ordinal > 0 and not self._epochs_end_together
         if self.batch_index or others_may_be_inside_epoch:
             if saved_length and self._data.is_indexed:
@@ -432,13 +437,15 @@ class DataLoaderFeeder(Feeder):
 
     def _skip_quarantined(self, step: int) -> None:
         while self._quarantined and (batch_id := self._batch_id(self.batch_index)).is_in(self._quarantined):
+            # Ordinals run on across epochs. One beyond this epoch's end names a batch of the next, to be skipped then.
             end = self._pass.end if isinstance(self._pass, StreamPass) else self.length
-            if end is not None and self.batch_index >= end:  # the ordinal belongs to the next epoch
+            if end is not None and self.batch_index >= end:
                 return
             self._record_skipped(str(batch_id), step)
             self._advance()
 
     def _look_ahead(self, epoch: int) -> bool:  # noqa: ARG002
+        """Return whether the pass has another batch. `Feeder.has_next` calls this."""
         assert self._pass is not None
         with self._seeding.preserving_script_rng():
             return self._pass.has_next()
@@ -480,7 +487,8 @@ class DataLoaderFeeder(Feeder):
 
         The pass calls `on_order` before its first read, with whether it has drawn the epoch's whole order.
         """
-        # A quarantined id's ordinal gives a position. That is skipped only if the batch there matches the id.
+        # If this epoch begins with ordinal 101, a quarantined id with ordinal 130 points to position 29. That is
+        # skipped only if the batch there matches the rest of the id too.
         first_ordinal = self._batch_id(0).ordinal
         positions = (ordinal_of(name) - first_ordinal for name in self._quarantined)
         quarantined = frozenset(position for position in positions if self._batch_id(position).is_in(self._quarantined))

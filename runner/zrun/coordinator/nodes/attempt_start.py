@@ -22,7 +22,10 @@ ALIVE_S: Final = 5.0
 def derive_start(
     job: str, summary: EventSummary, ranks: Sequence[RankRow], table: NodeTable, assignment: Assignment, now: float
 ) -> AttemptStarted | None:
-    """Return the event of the attempt's start, or None if it is too early for that."""
+    """Return the event of the attempt's start, or None if it is too early for that.
+
+    `summary` says which events the job has had already, and `table` has the nodes' latest reports.
+    """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resume_report = next((report for report in reports if report.resumed_step is not None), None)
     has_steps = all(RowFlag.STEPPING in row.flags for row in ranks) or _resumed_at_end(resume_report, reports)
