@@ -157,23 +157,29 @@ class Attempt:
         `size` is the number of ranks that share the limit on the logs' size. `block_name` names the rank's heartbeat
         block, or is None if the script itself joins the group.
         """
+        if group is None:
+            self._monitor_rank(self.heartbeats, rank, block_name)
+            self.added_ranks = [*self.added_ranks, rank]
+            self.ranks = [*self.ranks, rank]
+            self._follow_files([rank])
+        else:
+            if group not in self.group_heartbeats:
+                monitor = HeartbeatMonitor(self.paths.shm_dir, [], time.monotonic(), LogSteps(None))
+                self.group_heartbeats[group] = monitor
+            self._monitor_rank(self.group_heartbeats[group], rank, block_name)
+
+        if rank not in self._logged_ranks:
+            self._logged_ranks.append(rank)
+            self.logs.add_ranks([rank], cap_per_rank(self._log_bytes, size))
+
+    def _monitor_rank(self, monitor: HeartbeatMonitor, rank: int, block_name: str | None) -> None:
+        """Have `monitor` read the rank's heartbeat block, and count its output as activity."""
         shm_dir = self.paths.shm_dir
-        if group is not None and group not in self.group_heartbeats:
-            self.group_heartbeats[group] = HeartbeatMonitor(shm_dir, [], time.monotonic(), LogSteps(None))
-        monitor = self.heartbeats if group is None else self.group_heartbeats[group]
         # A script that starts a group was itself launched as rank 0.
         block = heartbeat_path(shm_dir, 0) if block_name is None else shm_dir / block_name
         monitor.add_rank(rank, block, time.monotonic())
         monitor.activity.storage_may_block = self.heartbeats.activity.storage_may_block
         monitor.activity.output_files[rank] = [spool_path(self.paths.spool_dir, rank, number) for number, _ in STREAMS]
-
-        if group is None:
-            self.added_ranks = [*self.added_ranks, rank]
-            self.ranks = [*self.ranks, rank]
-            self._follow_files([rank])
-        if rank not in self._logged_ranks:
-            self._logged_ranks.append(rank)
-            self.logs.add_ranks([rank], cap_per_rank(self._log_bytes, size))
 
     def keep_groups(self, numbers: list[int]) -> None:
         """Close the monitors of all groups that are not in `numbers`."""

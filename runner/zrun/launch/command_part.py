@@ -35,6 +35,7 @@ from zrun.launch import (
     runs,
 )
 from zrun.launch.finished_launches import EarlierLaunch
+from zrun.launch.identity.invocation import Invocation
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.observer import RunObserver
@@ -45,7 +46,6 @@ from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 
 _FIRST_ATTEMPT_OPTIONS: Final = ("fresh", "step", "skip-batches")
-"""These options discard progress. If zrun restarts the command, they would undo the work of its earlier attempt."""
 
 
 class CommandPart(RunObserver):
@@ -78,40 +78,20 @@ class CommandPart(RunObserver):
         """The job that runs the command, if the command runs as a job."""
 
         invocation = launch_command.describe(spec, context, folder.started_at())
-        # Name the launch after its script. But if the command has just written the script, and stores no results under
-        # its name, it is taken for a temporary file whose name will be different next time.
-        script_word = invocation.own_words[0]
-        is_temporary = script_word.is_written and not script_word.is_place
-        self._script = _name_script("launch" if is_temporary else spec.name, context)
+        self._script = _name_script(spec, invocation, context)
         earlier_scripts = folder.note("names", self._script)
         position = earlier_scripts.count(self._script)  # 0 for the first launch of this script
         name = self._numbered_name(position) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
         """The runs that have the launch's name, among which its own earlier runs are."""
-        # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
-        is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
-        self._matcher = LaunchCommand(
-            Path(context.runs),
-            msgspec.structs.replace(spec, name=name),
-            slurm_job.from_env(),
-            named="name" in context.options and is_only_launch,
-            fresh="fresh" in context.options,
-            say=say,
-            described=invocation,
-            names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
-            # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
-            used=frozenset(Path(record).parent.name for record in folder.notes("records")),
-            old_command=launch_command.old_digest(spec, context),
-        )
+        self._matcher = self._create_matcher(spec, invocation, name, position)
         """Compares this launch with earlier runs, in the same way as for a command that the user has typed."""
 
         # Find the run that it had last time, and the one that `--resume` gives it.
         self._last_run = self._search().find_last_run() if self.is_first else None
         if self._was_begun_by_this_command():
-            options = {name: value for name, value in context.options.items() if name not in _FIRST_ATTEMPT_OPTIONS}
-            self._context = replace(context, options=options)
-            self._matcher = replace(self._matcher, fresh=False)
+            self._drop_first_attempt_options()
         self._requested_run = self._search().find_requested_run(self._last_run) if self.is_first else None
         self.spec = self._assign_name_and_dir(self._matcher.spec, position)
 
@@ -134,6 +114,24 @@ class CommandPart(RunObserver):
             Path(self._context.runs), lambda other: other == name or bool(numbered.fullmatch(other))
         )
 
+    def _create_matcher(self, spec: JobSpec, invocation: Invocation, name: str, position: int) -> LaunchCommand:
+        context = self._context
+        # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
+        is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
+        return LaunchCommand(
+            Path(context.runs),
+            msgspec.structs.replace(spec, name=name),
+            slurm_job.from_env(),
+            named="name" in context.options and is_only_launch,
+            fresh="fresh" in context.options,
+            say=self._say,
+            described=invocation,
+            names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
+            # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
+            used=frozenset(Path(record).parent.name for record in self._command_folder.notes("records")),
+            old_command=launch_command.old_digest(spec, context),
+        )
+
     def _read_earlier(self, folder: RunFolder) -> EarlierLaunch | None:
         """Return this node's record of the launch that has used the run in `folder`, if there is one."""
         return finished_launches.find_earlier(folder, self._node, self._matcher.old_command)
@@ -151,6 +149,12 @@ class CommandPart(RunObserver):
     def _was_begun_by_this_command(self) -> bool:
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
         return self._last_run is not None and self.host is not None and self._last_run.job in read_launches(self.host)
+
+    def _drop_first_attempt_options(self) -> None:
+        """Ignore options such as `--fresh` after a restart, where they would discard the earlier attempt's work."""
+        options = {name: value for name, value in self._context.options.items() if name not in _FIRST_ATTEMPT_OPTIONS}
+        self._context = replace(self._context, options=options)
+        self._matcher = replace(self._matcher, fresh=False)
 
     def _find_own_run(self) -> RunFolder | None:
         """Return the earlier run whose name and checkpoint folder this launch keeps, if there is one."""
@@ -295,8 +299,14 @@ class CommandPart(RunObserver):
             self._command_folder.note("trained")
 
 
-def _name_script(script: str, context: CommandContext) -> str:
-    """Prefix the script's name with that of the command, if the command is a job or has a `--name`."""
+def _name_script(spec: JobSpec, invocation: Invocation, context: CommandContext) -> str:
+    """Name a launch after its script. The command's name comes first, if the command is a job or has a `--name`."""
+    # If the command has just written the script, and stores no results under its name (`is_place`), it is taken for a
+    # temporary file whose name will be different next time.
+    script_word = invocation.own_words[0]
+    is_temporary = script_word.is_written and not script_word.is_place
+    script = "launch" if is_temporary else spec.name
+
     if context.job or "name" in context.options:
         return f"{context.name}-{'ranks' if script == context.name else script}"
     return script

@@ -119,32 +119,26 @@ class TrainCall:
         source = self._find_source(stack, has_callback=callback is not None)
         # If zrun will restore its own state, Trainer gets a temporary folder that only tells it where to continue.
         position_folder = None if self.loop is None else self.loop.prepare_load(source.state)
-        # The next call is needed in that case too, because it prepares the callbacks.
-        checkpoint = self._choose_checkpoint(source, callback, stack, superseded=position_folder is not None)
-        if position_folder is not None:
+        restores_zrun_state = position_folder is not None
+
+        # The ranks may have agreed on an earlier attempt's checkpoint, or on an older one in the place of a requested
+        # one that is incomplete. Otherwise the script's argument stands.
+        checkpoint = source.checkpoint or self._requested
+        if callback is not None:
+            # The script uses ZrunCallback, which has the last word on the checkpoint. It surrounds every `train`.
+            earlier = self._checkpoints.paths
+            resuming = callback._resuming(self.trainer, checkpoint, earlier, superseded=restores_zrun_state)  # noqa: SLF001 - hidden from the user
+            checkpoint = stack.enter_context(resuming)
+        elif source.is_of_job:  # the job resumes from what an earlier attempt has saved
+            restore_callback_states(self.trainer)
+
+        if restores_zrun_state:
             self._restores_zrun_state = True
             return position_folder
 
         if isinstance(checkpoint, str):
             self._prepare_checkpoint(checkpoint, stack, may_be_of_job=source.is_of_job or callback is not None)
         self._trainer_checkpoint = checkpoint
-        return checkpoint
-
-    def _choose_checkpoint(
-        self, source: ResumeSource, callback: ResumingCallback | None, stack: ExitStack, *, superseded: bool
-    ) -> Any:
-        """Return the checkpoint for Trainer to load, unless that is `superseded` by zrun's own state."""
-        # The ranks may have agreed on an earlier attempt's checkpoint, or on an older one in the place of a requested
-        # one that is incomplete. Otherwise the script's argument stands.
-        checkpoint = source.checkpoint or self._requested
-        if callback is not None:
-            # The script uses ZrunCallback, which has the last word.
-            earlier = self._checkpoints.paths
-            resuming = callback._resuming(self.trainer, checkpoint, earlier, superseded=superseded)  # noqa: SLF001 - hidden from the user
-            return stack.enter_context(resuming)
-
-        if source.is_of_job:  # an earlier attempt of this job has written the checkpoint
-            restore_callback_states(self.trainer)
         return checkpoint
 
     def _find_source(self, stack: ExitStack, *, has_callback: bool) -> ResumeSource:

@@ -10,7 +10,7 @@ reads them with call_history.py, adjusts the new call with `follow_edits`, and t
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.strings import moments
 from zrun.formats.script_saves.ledger import Entry
@@ -66,6 +66,15 @@ class TrainingRecord:
     """The checkpoint that the script asked for in the first attempt."""
 
 
+class CallMatch(NamedTuple):
+    """The result of `match`. With neither field filled, the call is taken for a new training."""
+
+    training: TrainingRecord | None
+    """The training that the call continues."""
+    uncertain: list[TrainingRecord]
+    """Otherwise, the trainings that it might be. None of them is resumed."""
+
+
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
     """Return `call` as an earlier attempt recorded it, if its lines have moved or the number of ranks has changed."""
     call = _with_earlier_shards(call, earlier)
@@ -100,10 +109,8 @@ _KEYS: Final = (
 """The attributes by which calls are matched, besides the signature, from the most specific to the least."""
 
 
-def match(
-    call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]
-) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
-    """Return the training that `call` continues and an empty list, or else None and the trainings that it might be.
+def match(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> CallMatch:
+    """Find the training that `call` continues.
 
     `begun_ids` holds the ids of the trainings that this attempt has already begun. The rules, in order:
 
@@ -112,14 +119,14 @@ def match(
     3. If none has the signature, the call may be an interrupted training whose hyperparameters were edited.
     """
     if (trial := _trial_of_search(call, earlier, begun_ids)) is not None:
-        return trial, []
+        return CallMatch(trial, uncertain=[])
 
     for key in _KEYS:
         matches = [training for training in earlier if _agree_in(("signature", *key), training.call, call)]
         if matches:
             return _choose_among(matches, call, earlier, begun_ids, is_exact=key == _EXACT_KEY)
 
-    return _find_edited(call, earlier, begun_ids), []
+    return CallMatch(_find_edited(call, earlier, begun_ids), uncertain=[])
 
 
 def _find_edited(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
@@ -151,19 +158,20 @@ def _choose_among(
     begun_ids: Collection[str],
     *,
     is_exact: bool,
-) -> tuple[TrainingRecord | None, list[TrainingRecord]]:
-    """Return the result of `match`, given the trainings that agree with the call in one of `_KEYS`."""
+) -> CallMatch:
+    """Choose among the trainings that agree with the call: in directory and site if `is_exact`, or else in less."""
     not_begun = [training for training in matches if training.id not in begun_ids]
+    # Several trainings fit, or a previous call of this attempt has taken the only one.
     if len(matches) > 1 or not not_begun:
-        return None, [training for training in not_begun if not training.finished]
+        return CallMatch(None, uncertain=[training for training in not_begun if not training.finished])
 
     only_match = not_begun[0]
     if is_exact and _may_be_next_iteration(call, only_match, earlier):
-        return None, [only_match]
+        return CallMatch(None, uncertain=[only_match])
     if is_exact or not only_match.finished or _has_renamed_directory(call, only_match):
-        return only_match, []
+        return CallMatch(only_match, uncertain=[])
     # A loose match with a finished training is not enough: the call may be the script's next stage.
-    return None, []
+    return CallMatch(None, uncertain=[])
 
 
 def _agree_in(attributes: Sequence[str], call: Call, other: Call) -> bool:
@@ -187,24 +195,39 @@ def _trial_of_search(
     if len(trials) < 2 or trials[-1].finished or trials[-1].id in begun_ids:
         return None
 
+    equal_trials = _trials_like(call, trials)
+    interrupted = trials[-1]
+    is_first_call = not any(trial.id in begun_ids for trial in trials)
+    may_have_skipped = is_first_call and interrupted in equal_trials
+
+    next_trial = _next_repeated_trial(trials, earlier, begun_ids)
+    if next_trial in equal_trials and not may_have_skipped:
+        return next_trial
+    # Otherwise the call continues the interrupted trial, provided that it is like no other.
+    return interrupted if equal_trials == [interrupted] else None
+
+
+def _trials_like(call: Call, trials: list[TrainingRecord]) -> list[TrainingRecord]:
+    """Return the trials that have the call's model and hyperparameters."""
     equal_trials = [
         trial for trial in trials if (trial.call.signature, trial.call.settings) == (call.signature, call.settings)
     ]
     # Prefer those with the same seed. If there are none, the seeds may be random, and so rule nothing out.
-    equal_trials = [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
+    return [trial for trial in equal_trials if trial.call.seed == call.seed] or equal_trials
 
-    interrupted = trials[-1]
+
+def _next_repeated_trial(
+    trials: list[TrainingRecord], earlier: Sequence[TrainingRecord], begun_ids: Collection[str]
+) -> TrainingRecord | None:
+    """Return the trial that comes next if this attempt repeats the earlier calls in their order.
+
+    Of the trials A, B and C, that is A at first, and B once A has begun. It is None if only B has begun, or if this
+    attempt has begun any new training.
+    """
     begun_count = sum(trial.id in begun_ids for trial in trials)
-    may_have_skipped = begun_count == 0 and interrupted in equal_trials
-
-    # A script that repeats all its calls has begun exactly the first trials, and this call is the next of them.
     has_only_repeated = set(begun_ids) <= {training.id for training in earlier}
     is_in_order = has_only_repeated and all(trial.id in begun_ids for trial in trials[:begun_count])
-    next_trial = trials[begun_count]
-    if is_in_order and next_trial in equal_trials and not may_have_skipped:
-        return next_trial
-    # Otherwise the call continues the interrupted trial, provided that it is like no other.
-    return interrupted if equal_trials == [interrupted] else None
+    return trials[begun_count] if is_in_order else None
 
 
 def _may_be_next_iteration(call: Call, training: TrainingRecord, earlier: Sequence[TrainingRecord]) -> bool:

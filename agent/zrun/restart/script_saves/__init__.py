@@ -12,4 +12,5 @@ directory, which later attempts replay. A *save* is the files that the ranks wri
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
+    scratch_folders.py          hides such a save while it is written or deleted
 """

@@ -7,31 +7,25 @@ them.
 """
 
 import glob
-import hashlib
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.storage import moves, reads
 from zrun.formats.checkpoint import deletion
 from zrun.formats.checkpoint.deletion import Occasion, SavedState
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves import partial_saves
 from zrun.restart.script_saves.extra_record import ExtraRecord, describe_changes, stamp_of
 from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import take_inventory
+from zrun.restart.script_saves.scratch_folders import ScratchFolders
 from zrun.restart.script_saves.user_requests import UserRequests
 from zrun.watch.rank.context import RankContext
 
 _SAVED: Final = "extra-save"
 """A ledger event: an extra save, with the fields of `ExtraRecord`."""
-_SCRATCH: Final = "scratch-folder"
-"""A ledger event: a hidden folder of zrun's, which the next attempt deletes."""
 
 
 class ExtraSaves:
@@ -62,15 +56,13 @@ class ExtraSaves:
 
         folder = env.get(env.ATTEMPT_DIR)
         self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
+        self.scratch = ScratchFolders(rank, self.ledger)
+        """Provides the hidden folders in which saves are written and deleted."""
 
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
         self._records = [ExtraRecord.from_entry(entry) for entry in earlier if entry["event"] == _SAVED]
-        for scratch in {Path(entry["path"]) for entry in earlier if entry["event"] == _SCRATCH}:
-            try:
-                self._clear(scratch)
-            except OSError as error:
-                self.rank.warn(f"zrun could not clear up {scratch}, which an extra save may have left: {error}")
+        self.scratch.clear_earlier(earlier)
 
     # Looking up
 
@@ -188,7 +180,8 @@ class ExtraSaves:
     def _try_to_delete(self, name: str, step: int, delete_remote: Callable[[str], object] | None) -> bool:
         if is_remote(name) and _is_empty_prefix(name):
             return False  # an earlier attempt has deleted it
-        if reason := self._newest_at(name).find_reason_to_keep(step, describe_changes(name_of(name), self._records)):
+        changes = describe_changes(name_of(name), self._records)  # such as a file that the user has added
+        if reason := self._newest_at(name).find_reason_to_keep(step, changes):
             self._spare(name, reason)
             return False
         if is_remote(name):
@@ -210,54 +203,14 @@ class ExtraSaves:
         return _is_empty_prefix(url)
 
     def _delete_local(self, path: Path) -> None:
-        self.discard(path)
+        self.scratch.discard(path)
         self.deleted.add(path)
         for companion in path.parent.glob(f".{glob.escape(path.name)}.zrun-*"):  # ZrunCallback's seal and rank files
             companion.unlink(missing_ok=True)
 
-    # Hidden folders, which keep an interrupted save or deletion from looking like a checkpoint
-
-    def scratch_in(self, folder: Path, purpose: str) -> Path:
-        """Return a hidden name that is the same on all ranks of this attempt, and that no other job uses."""
-        owner = f"{env.get(env.JOB)} {self.rank.attempt}"
-        return folder / f".zrun-{purpose}-{hashlib.sha256(owner.encode()).hexdigest()[:12]}"
-
-    def note_scratch(self, folder: Path) -> None:
-        """Have the next attempt delete this folder, in case a kill leaves it behind."""
-        if self.ledger is not None:
-            self.ledger.append(_SCRATCH, path=str(folder))
-
-    def discard(self, path: Path) -> None:
-        """Delete a file or a directory so that, even after a kill, no attempt finds a part of it. Raises OSError."""
-        if path.is_symlink() or not path.is_dir():
-            path.unlink()
-            return
-        trash = self.scratch_in(path.parent, f"deleted-{self.rank.rank}")
-        self.note_scratch(trash)
-        if not moves.try_rename(path, trash):
-            # The folder cannot be renamed. Mark it while deleting it in place, so the next attempt can finish.
-            with partial_saves.changing(path, trash):
-                moves.remove_files(path)
-        moves.remove_files(trash)
-
-    def _clear(self, scratch: Path) -> None:
-        """Remove a hidden folder that an earlier attempt has left, and any incomplete save that it describes.
-
-        Where folders cannot be renamed, a save is moved or deleted file by file, and a hidden folder lists its files
-        meanwhile. Every rank removes such a save, because any rank's script may be the first to look for checkpoints.
-        """
-        if path := reads.retry(partial(partial_saves.remove_partial, scratch)):
-            self.rank.say(f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it")
-        if leads_node():
-            shutil.rmtree(scratch, ignore_errors=True)
-
 
 def extra_saves_of(rank: RankContext) -> ExtraSaves:
     return rank.part(ExtraSaves)
-
-
-def leads_node() -> bool:
-    return env.of_rank("LOCAL_RANK") in {"", "0"}
 
 
 def is_remote(path: str | Path) -> bool:

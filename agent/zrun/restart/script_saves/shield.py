@@ -123,7 +123,7 @@ class Shield:
         name = hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
         folders = (
             Path(env.get(env.RUN_DIR), kept_files.STORE, f"held-{self._extras.rank.attempt}-{name}"),
-            self._extras.scratch_in(path.parent.parent, f"held-{name}"),
+            self._extras.scratch.name_in(path.parent.parent, f"held-{name}"),
         )
 
         for folder in folders:

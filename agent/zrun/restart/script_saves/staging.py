@@ -16,7 +16,8 @@ from zrun.core.host.atomic_files import fsync_folder
 from zrun.core.storage import moves
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.restart.script_saves import partial_saves
-from zrun.restart.script_saves.extra_saves import ExtraSaves, leads_node, name_of
+from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
+from zrun.restart.script_saves.scratch_folders import leads_node
 
 
 class Staging:
@@ -32,7 +33,7 @@ class Staging:
         self.target = target.absolute()
         self._real_target = Path(name_of(target))
         """The target, with the symbolic links in its parent directories resolved."""
-        self.folder = extras.scratch_in(self._real_target.parent, "unfinished")
+        self.folder = extras.scratch.name_in(self._real_target.parent, "unfinished")
         """The hidden folder, which lies beside the target."""
         self.path = self.folder / target.stem
         self.when_published: list[Callable[[], object]] = []
@@ -48,7 +49,7 @@ class Staging:
     def writing(self) -> Iterator[None]:
         """Surround the program's save, so that the tracker records its files under their final names."""
         if leads_node():
-            self._extras.note_scratch(self.folder)  # the next attempt deletes it if a kill leaves it behind
+            self._extras.scratch.record(self.folder)  # the next attempt deletes it if a kill leaves it behind
         _current[:] = [self]
         try:
             yield
@@ -66,7 +67,7 @@ class Staging:
             if self.target in self._extras:  # an earlier attempt has reached this step too
                 if obstacle := self.obstacle():
                     raise FileExistsError(obstacle)
-                self._extras.discard(self.target)
+                self._extras.scratch.discard(self.target)
                 self._extras.rank.say(f"replacing {self.target}, which an earlier attempt saved at zrun's request")
             elif self.target.is_dir():
                 self._take_in_strays()

@@ -73,17 +73,19 @@ class AttributeSurvey(Fingerprinter):
         is_extra_module = self._is_module_outside_models(entry) and (
             metric_state_names(owner) or is_user_module(type(owner).__module__)
         )
-        if is_extra_module:
-            if self._is_late(entry.path, owner):
-                return None  # a restart would lack it, and cannot build a module from its attributes
-        elif not is_root and not rules.is_owner(owner):
+        if is_extra_module and self._is_late(entry.path, owner):
+            return None  # a restart would lack it, and cannot build a module from its attributes
+
+        is_owner = is_extra_module or is_root or rules.is_owner(owner)
+        if not is_owner:
             # The walk ends here. If nothing saves the object, `zrun describe` lists it as seen only in part.
             is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
             if is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
                 self.opaque[entry.path] = owner
             return None
 
-        if is_stateful(owner) and not self._is_built_from_attributes(entry):
+        uses_state_dict = is_stateful(owner) and not self._is_built_from_attributes(entry)
+        if uses_state_dict:
             if entry.is_attribute:
                 return None  # the holder's attribute is saved through this state_dict()
             # An item of a list, or a top-level owner, is nobody's attribute. So its state_dict() needs a path.

@@ -67,10 +67,12 @@ def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, res
         return
     origin = Mark(**saved["origin"])
 
-    # Before its first sample, a stream may still describe the previous pass, so the origin needs a trial. Without
-    # a digest to compare, it is trusted only if it is the loader's own state and no counter has changed.
-    is_usable = cursor.source.has_own_state and not saved["counters"]
-    if origin.digest is not None:
+    # Before its first sample, a stream's state may still describe the previous epoch. So the origin may be wrong.
+    if origin.digest is None:
+        # It cannot be tested. Trust it only if it comes from the loader's own state_dict(), and none of the loader's
+        # integer attributes, such as a count of its epochs, had changed.
+        is_usable = cursor.source.has_own_state and not saved["counters"]
+    else:
         # Read one batch from the origin, and compare its digest.
         is_usable = _open_and_check(cursor, origin, 1, saved, reading).quality == Quality.EXACT
         cursor.undo()

@@ -34,24 +34,44 @@ def derive_start(
         # STOPS_AT_STEP marks a training that zrun can save and stop. It always reports where it has resumed.
         if resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
             return None  # the rows are newer than the rest of a report, so the next one has the resumed step
-        restore_s, first_step_s = _start_timings(job, table, assignment, now)
+        restore_s, since_restore_s = _start_timings(job, table, assignment, now)
+        return _build_event(
+            assignment, reports, resume_report, has_steps=True, restore_s=restore_s, first_step_s=since_restore_s
+        )
+
+    # A script that shows no steps has started once it has run for ALIVE_S.
+    if summary.alive == assignment.attempt:
+        return None  # this attempt has had that event already
+    if not _has_run_without_steps(summary, ranks, reports, assignment.attempt, now):
+        return None
+    _, since_restore_s = _start_timings(job, table, assignment, now)
+    if since_restore_s is not None and since_restore_s < ALIVE_S:
+        return None  # it has just restored a state, so wait for the step that will bring the resume's checks
+    return _build_event(assignment, reports, resume_report, has_steps=False, restore_s=None, first_step_s=None)
+
+
+def _build_event(
+    assignment: Assignment,
+    reports: Sequence[JobReport],
+    resume_report: JobReport | None,
+    *,
+    has_steps: bool,
+    restore_s: float | None,
+    first_step_s: float | None,
+) -> AttemptStarted:
+    if resume_report:
+        first_step = (resume_report.resumed_step or 0) + 1
+    elif has_steps:
+        first_step = 1
     else:
-        # A script that shows no steps has started once it has run for ALIVE_S. Unless it has resumed, its
-        # `first_step` is 0, and a second event follows if steps do come.
-        is_journaled = summary.alive == assignment.attempt
-        if is_journaled or not _has_run_without_steps(summary, ranks, reports, assignment.attempt, now):
-            return None
-        _, since_restore_s = _start_timings(job, table, assignment, now)
-        if since_restore_s is not None and since_restore_s < ALIVE_S:
-            return None  # it has just restored a state, so wait for the step that will bring the resume's checks
-        restore_s = first_step_s = None
+        first_step = 0  # a second event follows if steps do come
 
     checks = [report.resume_verified for report in reports if report.resume_verified is not None]
     return AttemptStarted(
         restore_s=restore_s,
         first_step_s=first_step_s,
         attempt=assignment.attempt,
-        first_step=(resume_report.resumed_step or 0) + 1 if resume_report else int(has_steps),
+        first_step=first_step,
         resumed_step=resume_report.resumed_step if resume_report else None,
         resumed_from=resume_report.resumed_from if resume_report else None,
         resumed_tier=resume_report.resumed_tier if resume_report else "",
