@@ -225,25 +225,84 @@ class Agent:
         if idle and self._exit_reason is None:
             self._end_if_first_node_is_gone(now)
 
-    def _end_if_first_node_is_gone(self, now: float) -> None:
-        """End an idle agent that has joined through a command of its own, if the first node is silent or replaced."""
-        if now - self._heard_at > self._idle_timeout_s:
-            self.end(f"the first node has not answered for {self._idle_timeout_s:g} s")
-        elif self._is_first_node_replaced:
-            self.end("the first node was replaced")  # the node's command joins again
+    def _done(self) -> bool:
+        """Whether `run` may return: all jobs are idle, and the agent was ended or its shutdown is complete."""
+        if self._idle_since is None:
+            return False
+        if self._exit_reason is not None:
+            return True
+        # Another node may still have to fetch a snapshot from this one, in order to write it to disk.
+        has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
+        if has_needed_snapshot and not self._gave_up_on_coordinator:
+            return False
+        leaving = self._shutdown_deadline is not None
+        return leaving and (not self._jobs or time.monotonic() >= self._idle_since + RELEASE_WAIT_S)
 
-    def _refer_joining_nodes(self) -> None:
-        """Between attempts, listen on the store's port and tell joining nodes where the coordinator is.
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-        Call this before an order is applied too, so that the port is free again for the ranks.
-        """
-        if self._referral is None:
+    # Signals and the shutdown
+
+    def on_signal(self, number: signal.Signals) -> None:
+        if number == signal.SIGTERM and self._shutdown_deadline is not None and env.get("SLURM_JOB_ID"):
+            return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
+        if number == signal.SIGINT and self._node_command is not None and self._node_command.is_replaced():
+            self._leave_for_new_first_node()
+        elif number in (signal.SIGTERM, signal.SIGINT):
+            self._on_term()
+        else:
+            self._on_preemption_signal(number.name.removeprefix("SIG"))
+
+    def _on_term(self) -> None:
+        """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
+        previous_term_at = self._term_at
+        self._term_at = time.monotonic()
+        if self._shutdown_deadline is not None:
+            if self._term_at - previous_term_at > DUPLICATE_SIGNAL_S:
+                self.end("received a second termination signal")
             return
-        ordered = any(order.run is not None or order.release for order in self._orders.values())
-        if ordered or self._exit_reason is not None or not all(job.idle for job in self._jobs.values()):
-            self._referral.close()
-        elif self._client.url:
-            self._referral.poll(self._client.url)
+
+        grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
+        self._eviction_notice = self._notices.newest(time.time())
+        if self._requeue:
+            self._exit_code = Exit.PREEMPTED
+        self._log.warning("node shutting down", within_s=grace_s, why=self._eviction_notice or "TERM")
+        self._shutdown_deadline = time.monotonic() + grace_s
+        self._reachability.reach.begin_leaving()
+        self._idle_since = None
+
+        for job in self._jobs.values():
+            if not job.machine.state.has_peers:  # a multi-node job may continue without this node
+                job.feed(e.PreemptRequested())
+        self._client.changed()
+
+    def _on_preemption_signal(self, name: str) -> None:
+        """Preempt the jobs that list this signal in preempt.signals. The agent keeps running."""
+        self._log.warning("signal", signal=name)
+        for job in self._jobs.values():
+            # The script of an srun task gets the signal itself, and may handle it (launch/task_signals.py).
+            if name in job.spec.preempt.signals and not job.spec.is_task:
+                job.feed(e.PreemptRequested())
+
+    def end(self, why: str) -> None:
+        """Kill the jobs' processes, and return from `run`."""
+        self._exit_reason = why
+        self._idle_since = None
+        for job in self._jobs.values():
+            job.feed(e.ImmediateShutdown(why))
+
+    # When the launcher, the coordinator or the other nodes are out of reach
+
+    def _on_stdin(self) -> None:
+        """Detect end of file on stdin, which means that the launcher has disconnected."""
+        with contextlib.suppress(OSError):
+            if os.read(0, 4096):
+                return
+        asyncio.get_running_loop().remove_reader(0)
+        self._is_launcher_gone = True
+        self._log.warning("launcher disconnected", why="the agent keeps running while the coordinator is reachable")
 
     def _check_orphaned(self, now: float) -> None:
         """Shut down an agent started over ssh once both its launcher and the coordinator are gone."""
@@ -292,14 +351,6 @@ class Agent:
                 has_other_slurm_nodes=self._has_other_slurm_nodes,
             )
 
-    def _leave_for_new_first_node(self) -> None:
-        """End the ranks and write their snapshot, because a new agent will join the run without this one's memory."""
-        self._is_first_node_replaced = True
-        if self._connection_task is not None:
-            self._connection_task.cancel()  # the new coordinator must not count on this agent
-        for job in self._jobs.values():
-            job.feed(e.Partitioned("the first node was replaced", time.time()))
-
     def _share_leases(self) -> None:
         """Give each shim what it needs to renew the lease if this process stalls."""
         endpoint = Endpoint(url=self._client.url, token=self._client.token, node=self.node)
@@ -312,84 +363,40 @@ class Agent:
                 lease = LeaseState(lease_s=max(self._lease_s, 1.0), began=began, endpoint=endpoint)
             job.shim.share_lease(lease)
 
-    def _done(self) -> bool:
-        """Whether `run` may return: all jobs are idle, and the agent was ended or its shutdown is complete."""
-        if self._idle_since is None:
-            return False
-        if self._exit_reason is not None:
-            return True
-        # Another node may still have to fetch a snapshot from this one, in order to write it to disk.
-        has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
-        if has_needed_snapshot and not self._gave_up_on_coordinator:
-            return False
-        leaving = self._shutdown_deadline is not None
-        return leaving and (not self._jobs or time.monotonic() >= self._idle_since + RELEASE_WAIT_S)
+    # Jobs for which the user runs a torchrun-style command on each node
+    #
+    # The first node's command starts the coordinator, and the others join it. If that command is started anew, the
+    # first node is *replaced*. The other nodes' agents then exit, and their commands join again with new ones.
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def _refer_joining_nodes(self) -> None:
+        """Between attempts, listen on the store's port and tell joining nodes where the coordinator is.
 
-    # -- signals -------------------------------------------------------------------------------------------------
-
-    def on_signal(self, number: signal.Signals) -> None:
-        if number == signal.SIGTERM and self._shutdown_deadline is not None and env.get("SLURM_JOB_ID"):
-            return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
-        if number == signal.SIGINT and self._node_command is not None and self._node_command.is_replaced():
-            self._leave_for_new_first_node()
-        elif number in (signal.SIGTERM, signal.SIGINT):
-            self._on_term()
-        else:
-            self._on_preemption_signal(number.name.removeprefix("SIG"))
-
-    def _on_stdin(self) -> None:
-        """Detect end of file on stdin, which means that the launcher has disconnected."""
-        with contextlib.suppress(OSError):
-            if os.read(0, 4096):
-                return
-        asyncio.get_running_loop().remove_reader(0)
-        self._is_launcher_gone = True
-        self._log.warning("launcher disconnected", why="the agent keeps running while the coordinator is reachable")
-
-    def _on_term(self) -> None:
-        """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
-        previous_term_at = self._term_at
-        self._term_at = time.monotonic()
-        if self._shutdown_deadline is not None:
-            if self._term_at - previous_term_at > DUPLICATE_SIGNAL_S:
-                self.end("received a second termination signal")
+        Call this before an order is applied too, so that the port is free again for the ranks.
+        """
+        if self._referral is None:
             return
+        ordered = any(order.run is not None or order.release for order in self._orders.values())
+        if ordered or self._exit_reason is not None or not all(job.idle for job in self._jobs.values()):
+            self._referral.close()
+        elif self._client.url:
+            self._referral.poll(self._client.url)
 
-        grace_s = max((job.spec.preempt.grace_s for job in self._jobs.values()), default=DEFAULT_GRACE_S)
-        self._eviction_notice = self._notices.newest(time.time())
-        if self._requeue:
-            self._exit_code = Exit.PREEMPTED
-        self._log.warning("node shutting down", within_s=grace_s, why=self._eviction_notice or "TERM")
-        self._shutdown_deadline = time.monotonic() + grace_s
-        self._reachability.reach.begin_leaving()
-        self._idle_since = None
-
+    def _leave_for_new_first_node(self) -> None:
+        """End the ranks and write their snapshot, because a new agent will join the run without this one's memory."""
+        self._is_first_node_replaced = True
+        if self._connection_task is not None:
+            self._connection_task.cancel()  # the new coordinator must not count on this agent
         for job in self._jobs.values():
-            if not job.machine.state.has_peers:  # a multi-node job may continue without this node
-                job.feed(e.PreemptRequested())
-        self._client.changed()
+            job.feed(e.Partitioned("the first node was replaced", time.time()))
 
-    def _on_preemption_signal(self, name: str) -> None:
-        """Preempt the jobs that list this signal in preempt.signals. The agent keeps running."""
-        self._log.warning("signal", signal=name)
-        for job in self._jobs.values():
-            # The script of an srun task gets the signal itself, and may handle it (launch/task_signals.py).
-            if name in job.spec.preempt.signals and not job.spec.is_task:
-                job.feed(e.PreemptRequested())
+    def _end_if_first_node_is_gone(self, now: float) -> None:
+        """End an idle agent that has joined through a command of its own, if the first node is silent or replaced."""
+        if now - self._heard_at > self._idle_timeout_s:
+            self.end(f"the first node has not answered for {self._idle_timeout_s:g} s")
+        elif self._is_first_node_replaced:
+            self.end("the first node was replaced")  # the node's command joins again
 
-    def end(self, why: str) -> None:
-        """Kill the jobs' processes, and return from `run`."""
-        self._exit_reason = why
-        self._idle_since = None
-        for job in self._jobs.values():
-            job.feed(e.ImmediateShutdown(why))
-
-    # -- coordinator messages --------------------------------------------------------------------------------------
+    # Messages from the coordinator
 
     def _on_message(self, message: Down) -> None:
         self._heard_at = time.monotonic()
@@ -467,13 +474,7 @@ class Agent:
                 self.end(f"the first node was replaced, and now runs {config.job}")  # the node's command joins again
             return
 
-        config = config.merge_binary()  # variables that are not UTF-8 have travelled in separate fields
-        if self._node_command is not None:
-            config = self._node_command.apply(config)
-        if self._own_env is not None:
-            webhooks = {target["url_secret"] for target in config.spec.get("notify", ())}  # ranks never see these
-            variables = {name: value for name, value in self._own_env.items() if name not in webhooks}
-            config = msgspec.structs.replace(config, env=variables)
+        config = self._config_for_this_node(config)
         self._log_redactor.hide(config.secrets.values())
 
         known = self._jobs.get(config.job)
@@ -500,6 +501,19 @@ class Agent:
         # The job's order may have arrived before its config.
         if config.job in self._orders:
             job.apply_order(self._orders[config.job], self._lease_s)
+
+    def _config_for_this_node(self, config: JobConfig) -> JobConfig:
+        """Adapt the coordinator's config to a node that has a command or an environment of its own."""
+        config = config.merge_binary()  # variables that are not UTF-8 have travelled in separate fields
+        if self._node_command is not None:
+            config = self._node_command.apply(config)
+        if self._own_env is not None:
+            webhooks = {target["url_secret"] for target in config.spec.get("notify", ())}  # ranks never see these
+            variables = {name: value for name, value in self._own_env.items() if name not in webhooks}
+            config = msgspec.structs.replace(config, env=variables)
+        return config
+
+    # Messages to the coordinator
 
     def _hello(self) -> Hello:
         self._networks = networks()
@@ -530,7 +544,10 @@ class Agent:
         # Once this report is acknowledged, the lease counts from now.
         self._reachability.reach.tick(time.monotonic())
         self._reachability.reach.sent(self._report_serial)
+        return [*self._take_queued_messages(), report]  # the report comes last, because it may end the job
 
+    def _take_queued_messages(self) -> list[Up]:
+        """Return the replies, alerts and chart data that have accumulated since the last report."""
         lines: list[WarnLine] = []
         dropped = 0
         for job in self._jobs.values():
@@ -542,4 +559,4 @@ class Agent:
         charts = [data for job in self._jobs.values() if (data := job.take_chart_data()) is not None]
         if lines or dropped or charts:
             messages.append(Lines(lines, dropped, charts))
-        return [*messages, report]  # the report comes last, because it may end the job
+        return messages

@@ -97,7 +97,7 @@ class Reentry:
         """What recognizes the saved pass of each `for` loop, by level."""
         self._step_skipper: StepLoopSkipper | None = None
 
-        self._passes_of_set_up: list[LoopPass] = []
+        self._set_up_iterators: list[LoopPass] = []
         """The DataLoaders' iterators that the script has made before its loops."""
         self._script_loaded_checkpoint = False
         self._has_checked_settings = False
@@ -199,7 +199,7 @@ class Reentry:
         self._host.on_all_ranks(True)
         self._host.tracker.set_up_passed()
         self._host.files.protected.set_up_ended()
-        self._passes_of_set_up = self._host.passes.under_way()
+        self._set_up_iterators = self._host.passes.under_way()
         with self._host.tracker.paused():
             self._script_loaded_checkpoint = self._host.tracker.resumption.has_resumed()
 
@@ -254,7 +254,7 @@ class Reentry:
             return
 
         assert self._loaded is not None
-        skipper = StepLoopSkipper(level, layers, self._loaded, self._host.passes, self._passes_of_set_up)
+        skipper = StepLoopSkipper(level, layers, self._loaded, self._host.passes, self._set_up_iterators)
         self._skippers[self._level] = skipper
         self._step_skipper = skipper
         self._host.passes.before_read = skipper.before_read
@@ -357,4 +357,4 @@ class Reentry:
         self._loaded = None
         self._skippers = {}
         self._step_skipper = None
-        self._passes_of_set_up = []
+        self._set_up_iterators = []

@@ -48,7 +48,11 @@ class BatchSeek:
         self._resizer = resizer
         self._kept_position: dict[str, Any] | None = None
         self._awaited_function: str | None = None
-        """The function that Trainer's own loop has yet to call. If a read comes first, the loop is a custom one."""
+        """Detects a subclass that has replaced Trainer's loop.
+
+        Step 1 sets it to a function that the standard loop calls before its first read, and that call clears it. So if
+        it is still set in step 3, the loop is a custom one.
+        """
 
     # 1. Before the training, in a resume from zrun's state
 
@@ -70,7 +74,7 @@ class BatchSeek:
 
         # The saved position `applies` if the data is batched as before, or if the Resizer could convert it.
         # Trainer's count is in whole steps, so it exceeds the saved one if a stream has ended in the middle of a step.
-        if position.applies(saved) and position.batches_to_skip >= batches > 0:
+        if position.applies(saved) and 0 < batches <= position.batches_to_skip:
             self._take_over_skipping()
         else:
             self._leave_skipping_to_trainer(saved)
@@ -87,10 +91,15 @@ class BatchSeek:
             self.patches.around("skip_first_batches", self._skip_nothing, on=namespace)
 
     def _leave_skipping_to_trainer(self, saved: Saved) -> None:
-        # With nothing to skip, Trainer does not call `skip_first_batches`. Its loop is then recognized by this call.
-        self._awaited_function = None if self._position.batches_to_skip else "_load_rng_state"
+        if self._position.batches_to_skip:
+            self._awaited_function = None  # the loop does the skipping, whether it is custom or not
+        else:
+            # With nothing to skip, the standard loop does not call `skip_first_batches`, but it does call this.
+            self._awaited_function = "_load_rng_state"
         self._position.reader.forget()  # its `seek` and `replay` then do nothing
+        self._warn_of_other_samples(saved)
 
+    def _warn_of_other_samples(self, saved: Saved) -> None:
         rank = current_rank()
         if rank.rank != 0:
             return
@@ -167,15 +176,18 @@ class BatchSeek:
         target = self.target
         self.target = None
 
-        if self._awaited_function is not None:
+        is_custom_loop = self._awaited_function is not None
+        if is_custom_loop:
             self._leave_to_custom_loop(target)
         elif target is _SeekTarget.BATCH_COUNT:
             reader.drop(iterator, self._position.batches_to_skip)
         else:
             loader = self._trainer.callback_handler.train_dataloader
             reader.seek()  # in a stream, this skips most batches, and `replay` the rest
-            # `by_index` skips batches unread. It needs one index per batch, so not Accelerate's dispatcher.
-            reader.replay(iterator, by_index="Dispatcher" not in type(loader).__name__)
+            # With `by_index`, batches are skipped without being loaded. That needs one draw from the sampler for each
+            # batch, which does not hold for Accelerate's DataLoaderDispatcher: there, rank 0 reads for all ranks.
+            is_dispatcher = "Dispatcher" in type(loader).__name__
+            reader.replay(iterator, by_index=not is_dispatcher)
 
     def _leave_to_custom_loop(self, target: _SeekTarget | None) -> None:
         """Skip nothing, because a subclass has replaced Trainer's loop, and may have skipped in its own way."""

@@ -11,7 +11,7 @@ the restarted script creates it again. Take a callback that sets `self.count = 0
 Both methods begin with a *survey*, in which the `finder` lists all attributes and the objects that own them.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import torch
@@ -107,17 +107,14 @@ class AttributeSaver:
         return entry.path in self._framework_load.paths or self._framework_load.is_derived(entry, fingerprint)
 
     def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
-        """Return whether the value can be serialized. Nothing is stored.
-
-        If it cannot, and a start hook has made it, it is left to that hook. If it cannot, and the framework would
-        restore it, zrun gives up saving, because its own resume would be the worse one.
-        """
+        """Return whether the value can be serialized, and deal with one that cannot. Nothing is stored."""
         try:
             self._serializer.serialize(survey, entry, is_late=self.is_late(entry.path, entry.value))
         except CheckpointError as error:
             if by_hook:
                 self.left_to_hooks.add(entry.path)
             if self._framework_would_restore(entry):
+                # This makes zrun give up saving, because its resume would be worse than the framework's.
                 self._unsavable.report(entry, str(error), framework_restores=True)
             return False
         return True
@@ -140,7 +137,7 @@ class AttributeSaver:
         `outlines` describes the values that the set-up has made. A resume compares them to notice an edited script.
         """
         records: dict[str, Any] = {}
-        addresses_in_state_dicts: set[int] = set()
+        duplicates = _DuplicateFilter()
         survey = AttributeSurvey(self._finder, self.is_late)
 
         for path, entry in survey.attributes.items():
@@ -159,20 +156,29 @@ class AttributeSaver:
                 self._unsavable.report(entry, str(error))
                 continue
 
-            addresses = set(map(address, tensors))
-            if "state" in record:  # the result of the object's state_dict(), which may be empty
-                is_needed = bool(record["state"])
-                addresses_in_state_dicts |= addresses - {0}  # 0 is that of any tensor without memory
-            else:
-                # Tensors that a state_dict() has returned already are not saved a second time.
-                is_needed = not addresses or not addresses <= addresses_in_state_dicts
-            if is_needed:
+            if duplicates.admit(record, tensors):
                 records[path] = record
                 if path in outlines:
                     record["outline"] = outlines[path]
 
         self._unsavable.report_unreachable(survey, records, self.is_late)
         return records
+
+
+class _DuplicateFilter:
+    """Keeps a tensor from being saved twice, as when `ema.state_dict()` returns it and `ema.shadow` holds it too."""
+
+    def __init__(self) -> None:
+        self._addresses_in_state_dicts: set[int] = set()
+
+    def admit(self, record: dict[str, Any], tensors: Iterable[torch.Tensor]) -> bool:
+        """Return whether the record, which holds `tensors`, adds anything to the state_dicts admitted before it."""
+        addresses = set(map(address, tensors))
+        if "state" in record:  # the result of the object's state_dict(), which may be empty
+            self._addresses_in_state_dicts |= addresses - {0}  # 0 is that of any tensor without memory
+            return bool(record["state"])
+        is_duplicate = bool(addresses) and addresses <= self._addresses_in_state_dicts
+        return not is_duplicate
 
 
 def _omitted_record(value: Any, reason: str, *, is_late: bool) -> dict[str, Any]:

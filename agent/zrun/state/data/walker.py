@@ -137,22 +137,31 @@ class Walker:
         self.paths[id(entry.value)] = entry.path
         self._alive.append(entry.value)
 
+        inside = [] if items is None else self._entries_of_items(entry, items)
+        if members:
+            inside += self._entries_of_attributes(entry, members)
+        return inside
+
+    def _entries_of_items(self, entry: Found, items: list[tuple[Any, Any]]) -> list[Found]:
+        # Note a container of which only a sample is followed. A subclass may also return a Module's children as its
+        # items, but a Module need not have a length.
+        if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
+            self.cut[entry.path] = entry.value
+
         inside = []
         depth = entry.depth + 1
-        if items is not None:
-            # Note a container of which only a sample is followed. A subclass may also return a Module's children as
-            # its items, but a Module need not have a length.
-            if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
-                self.cut[entry.path] = entry.value
+        # The budget is at least halved at each level, so that it also limits deep nesting.
+        share = entry.budget // max(len(items), 2)
+        for position, (key, item) in enumerate(items):
+            if _can_examine(item) and type(item) not in SCALARS:
+                path = f"{entry.path}[{_label(key, position)}]"
+                inside.append(Found(path, item, share, holder=entry, key=key, depth=depth, context=entry.context))
+        return inside
 
-            # The budget is at least halved at each level, so that it also limits deep nesting.
-            share = entry.budget // max(len(items), 2)
-            for position, (key, item) in enumerate(items):
-                if _can_examine(item) and type(item) not in SCALARS:
-                    path = f"{entry.path}[{_label(key, position)}]"
-                    inside.append(Found(path, item, share, holder=entry, key=key, depth=depth, context=entry.context))
-
-        for name, value in (members or {}).items():
+    def _entries_of_attributes(self, entry: Found, members: Mapping[str, Any]) -> list[Found]:
+        inside = []
+        depth = entry.depth + 1
+        for name, value in members.items():
             if _can_examine(value):
                 path = f"{entry.path}.{name}"
                 budget = self.budget_inside(entry)
@@ -212,7 +221,8 @@ class Walker:
                 return self.of_tensor(value)
             if type(value).__module__ == "numpy" and hasattr(value, "nbytes"):
                 is_small = value.nbytes <= _BYTES_PER_VALUE * budget
-                return value.shape, crc32(value.tobytes()) if is_small else digests.sampled_digest(value)
+                digest = crc32(value.tobytes()) if is_small else digests.sampled_digest(value)
+                return value.shape, digest
             return self.of_object(value, budget, nesting)
         except Exception as error:
             if is_for_script(error):

@@ -124,14 +124,16 @@ class FrozenTensors:
         # Without a restore, the constructor's checksums are still valid.
         shards, initial_shards = self._identify(None if restored else self._built_shards)
         try:
-            # The ranks find their equal shards. `writes` has the indices of those that this rank would write, and so
-            # owns. `equal` has the holders of each shard. No weights are named, so no divergence is reported.
+            # The ranks find out which of their shards are equal. The callback would report weights that have diverged,
+            # but `()` names no weights to check.
             replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
         except CheckpointError:  # on every rank
             return
 
+        # `replicas.writes` has the indices of the shards that this rank owns, and `equal` the holders of each shard.
         owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.writes}
         self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
+
         untouched_by_restore = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
         as_set_up = [shard for shard in shards if shard.key in untouched_by_restore]
         self._comparison.start(self._train_state, owned, as_set_up)
@@ -161,6 +163,17 @@ class FrozenTensors:
 
         `stop_by` is given for a stop's save: the Unix time until which the store may be completed after it.
         """
+        must_save = self._keys_to_save(stop_by)
+        assigned_to_rank = {index: state.shards[index] for index in state.replicas.writes}
+        omittable = {
+            index: shard
+            for index, shard in assigned_to_rank.items()
+            if shard.key in self._initial_shards and shard.key not in must_save
+        }
+        return self._unchanged(omittable)
+
+    def _keys_to_save(self, stop_by: float | None) -> set[str]:
+        """Return the frozen shards that a resume could get from neither the files nor the store. Collective."""
         writer = self._storage.writer
         if writer is not None:
             writer.forget_deleted()
@@ -178,14 +191,7 @@ class FrozenTensors:
         must_save = self._add_keys_of_other_owners(unrecoverable | self._storage.changed())
         if expected_later and writer is not None:
             self._stop_by = stop_by
-
-        assigned_to_rank = {index: state.shards[index] for index in state.replicas.writes}
-        omittable = {
-            index: shard
-            for index, shard in assigned_to_rank.items()
-            if shard.key in self._initial_shards and shard.key not in must_save
-        }
-        return self._unchanged(omittable)
+        return must_save
 
     def _add_keys_of_other_owners(self, must_save: set[str]) -> set[str]:
         """Pool the ranks' keys. Only its owner knows that a shard must be saved, but another holder may write it."""

@@ -191,24 +191,23 @@ class MemoryCadence:
         if self._has_taken_second and measured.slot is SlotState.PINNING:
             # A copy into a slot that is not pinned yet is unusually slow, so it is not charged.
             self._account.begin_free_snapshot(measured)
-        self._schedule_next(step, measured)
-
-    def _schedule_next(self, step: int, measured: Measurements) -> None:
         self._earliest = step + 1
-        self.next_at = step + 1
+        self.next_at = step + self._steps_until_next(step, measured)
+
+    def _steps_until_next(self, step: int, measured: Measurements) -> int:
+        steps = 1
         if self._every.isdigit():
             interval = int(self._every)
-            self.next_at = step + interval - step % interval  # its next multiple
+            steps = interval - step % interval  # up to its next multiple
         if step == self._resumed:
-            return  # the rules below need the duration of a step, and none has run yet
+            return steps  # the rules below need the duration of a step, and none has run yet
 
         if self._every == "auto":
-            self.next_at = step + self._learn_interval(step, measured)
+            steps = self._learn_interval(step, measured)
         elif self._every.endswith("s"):
-            self.next_at = step + round(float(self._every[:-1]) / measured.step_s)
-        if self._nodes > 1:
-            self.next_at = max(self.next_at, step + math.ceil(_MIRROR_S / measured.step_s))
-        self.next_at = max(self.next_at, self._earliest)
+            steps = round(float(self._every[:-1]) / measured.step_s)
+        steps_for_mirror = math.ceil(_MIRROR_S / measured.step_s) if self._nodes > 1 else 0
+        return max(1, steps, steps_for_mirror)
 
     def _learn_interval(self, step: int, measured: Measurements) -> int:
         """Record how the previous snapshot went, and return the number of steps until the next under `auto`."""

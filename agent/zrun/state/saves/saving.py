@@ -81,22 +81,28 @@ class CheckpointManager:
         self._training = training_of(context)
         settings = settings or context.settings
         self._settings = settings
-        self.on_end: Callable[[SaveOutcome], object] | None = None
-        """Called in the background once the outcome of a save has been reported."""
-        self._claimed = False
-        """Whether this manager has written the attempt's fencing token."""
         self._train_state = train_state
         self._rank = rank
+        self.on_end: Callable[[SaveOutcome], object] | None = None
+        """Called in the background once the outcome of a save has been reported."""
+
+        # What is found out before the first step
+        self._previewed: Progress | None = None
+        """The step and position of the state that `preview` has found, if any."""
+        self._stage: tuple[int, int] | None = None
+        """This rank's pipeline stage and the number of stages, or None unless the ranks hold different stages."""
         self._fingerprint: dict[str, Any] = {}
         """The facts about the training that a checkpoint must match to be restored, such as its global batch."""
-
-        self._saved_step: int | None = None
-        """The step that is known to be on disk, and so need not be saved again."""
         self._lacks_own_checkpoint = True
         """The job has no checkpoint of its own: it begins at step 0, from a snapshot, or from another run's."""
         self._from_other_run = False
         self._from_local_snapshot = False
+        self._claimed = False
+        """Whether this manager has written the attempt's fencing token."""
 
+        # The saves so far
+        self._saved_step: int | None = None
+        """The step that is known to be on disk, and so need not be saved again."""
         self._failures = 0
         self._last_error: CheckpointError | None = None
         self._requested_at = time.monotonic()
@@ -105,10 +111,6 @@ class CheckpointManager:
         self._directory = parse_location(directory)
         self._reports = SaveReports(context, self._directory, rank)
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
-        self._previewed: Progress | None = None
-        """The step and position of the state that `preview` has found, if any."""
-        self._stage: tuple[int, int] | None = None
-        """This rank's pipeline stage and the number of stages, or None unless the ranks hold different stages."""
 
         self._checkpointer = Checkpointer(
             self._directory,
@@ -312,16 +314,7 @@ class CheckpointManager:
 
     def initial(self, progress: Progress) -> None:
         """Save the starting state. Collective. Raises CheckpointError if a Session could never save."""
-        # Without a shared directory, the first node writes everything. It can do so only if the state is replicated.
-        self._schedule.memory_only = self.unshared and progress.strategy not in first_node.REPLICATED
-        if self._schedule.memory_only:
-            error = first_node.refusal()
-            if self._training.uses_session:
-                raise error
-            self._reports.warn_on_rank_zero(
-                f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}"
-            )
-
+        self._check_directory_is_usable(progress.strategy)
         if not (self._lacks_own_checkpoint and self._settings.save_initial):
             return
         with in_phase(self._context, Phase.SAVE):
@@ -331,6 +324,19 @@ class CheckpointManager:
             # Write at once if that is quick, or if the source is another run's checkpoint, which may be deleted.
             if self._from_other_run or max(self._consensus.numbers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES:
                 self._wait_and_record()
+
+    def _check_directory_is_usable(self, strategy: str) -> None:
+        """Deal with a sharded model on nodes that share no directory, which can have snapshots but no checkpoints.
+
+        The first node would have to write everything, and it has the whole state only if that is replicated, as in DDP.
+        """
+        self._schedule.memory_only = self.unshared and strategy not in first_node.REPLICATED
+        if not self._schedule.memory_only:
+            return
+        error = first_node.refusal()
+        if self._training.uses_session:
+            raise error
+        self._reports.warn_on_rank_zero(f"{error}. Its snapshots survive a crash, but not a preemption: {error.hint}")
 
     # Saving
 
@@ -401,13 +407,7 @@ class CheckpointManager:
             self._reports.failure(step, first_node.refusal())
             return False
 
-        # Wait for an earlier step's save, since only one may be in flight.
-        waited_s = 0.0
-        if checkpointer.in_flight != step:
-            due_at = time.monotonic()
-            previous = self._wait_and_record()
-            waited_s = time.monotonic() - due_at
-            self._reports.delay(previous, interval_s=due_at - self._requested_at, waited_s=waited_s)
+        waited_s = 0.0 if checkpointer.in_flight == step else self._wait_for_previous_save()
         if step in (self._saved_step, checkpointer.in_flight):
             return False
 
@@ -427,6 +427,14 @@ class CheckpointManager:
             self._reports.failure(step, error)
             return False
         return True
+
+    def _wait_for_previous_save(self) -> float:
+        """Wait for an earlier step's save, since only one may be in flight. Return how many seconds that took."""
+        due_at = time.monotonic()
+        previous = self._wait_and_record()
+        waited_s = time.monotonic() - due_at
+        self._reports.delay(previous, interval_s=due_at - self._requested_at, waited_s=waited_s)
+        return waited_s
 
     def _wait_and_record(self) -> SaveResult | None:
         """Wait for the save in progress, if any, and record its result. Return that if it has succeeded."""

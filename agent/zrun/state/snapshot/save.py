@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, cast
 
 import torch
@@ -118,11 +119,8 @@ class Snapshots:
     ) -> Snapshot:
         """Copy this rank's share. Large snapshots are sealed in the background. Raises CheckpointError or OSError.
 
-        `omitted` gives a checksum (*content id*) to store in place of each omitted shard. There are three cases:
-
-            with `overlap`           a thread copies the shards that can wait, during the next step, and then seals
-            a small snapshot         it is copied and sealed before this returns
-            any other                it is copied now, and sealed by a thread
+        `omitted` gives a checksum (*content id*) to store in place of each omitted shard.
+        With `overlap`, the shards that can wait are copied during the next step.
         """
         omitted = omitted or {}
         self.wait()
@@ -156,28 +154,37 @@ class Snapshots:
         self._side_copy = None
         # Whether sealing in the background takes CPU time away from training.
         contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
+        seal = partial(seal_snapshot, slot, header, snapshot, contended)
         if overlap and deferred_pairs:
-
-            def finish_on_thread(copy: SideCopy) -> None:
-                self._sealing.start(
-                    lambda: seal_snapshot(slot, header, snapshot, contended, side=copy, threads=self._threads)
-                )
-
-            try:
-                names = [held_shards[position].name for position in deferred_pairs]
-                self._side_copy = overlap.stream.start([*deferred_pairs.values()], names, finish_on_thread)
-            except BaseException:
-                # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
-                slot.distrust()
-                raise
+            self._copy_during_next_step(overlap.stream, deferred_pairs, held_shards, seal)
         elif snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
             snapshot.sealed = True
             snapshot.finished.set()
         else:
-            self._sealing.start(lambda: seal_snapshot(slot, header, snapshot, contended))
+            self._sealing.start(seal)
         self.pending = snapshot
         return snapshot
+
+    def _copy_during_next_step(
+        self,
+        stream: SideStream,
+        deferred_pairs: Mapping[int, tuple[torch.Tensor, torch.Tensor]],
+        held_shards: Sequence[Shard],
+        seal: Callable[..., None],
+    ) -> None:
+        """Start to copy the deferred tensors on `stream`. A thread completes that copy, and then seals the target."""
+
+        def finish_on_thread(copy: SideCopy) -> None:
+            self._sealing.start(lambda: seal(side=copy, threads=self._threads))
+
+        try:
+            names = [held_shards[position].name for position in deferred_pairs]
+            self._side_copy = stream.start([*deferred_pairs.values()], names, finish_on_thread)
+        except BaseException:
+            # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
+            self._target.distrust()
+            raise
 
     # Lending a slot to a save
 

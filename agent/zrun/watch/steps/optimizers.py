@@ -34,6 +34,36 @@ class ResumeStatus(Protocol):
         """Return whether an earlier attempt has left a checkpoint that the script has not read yet."""
 
 
+class _EmptyStepDetector:
+    """Recognizes an *empty* step: one without gradients other than zeros, which only creates the optimizer's state.
+
+    A script may take such a step so that it has tensors to load a checkpoint into.
+    """
+
+    def __init__(self) -> None:
+        self.resume: ResumeStatus | None = None
+        self._checked: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def is_empty(self, optimizer: Any) -> bool:
+        """Judge the step that is about to run. Only an optimizer's first step can count as empty."""
+        if optimizer in self._checked:
+            return False
+        self._checked.add(optimizer)
+
+        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
+            if is_capturing():
+                return False
+            groups = optimizer.param_groups
+            gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
+            # Reading gradients waits for the device. So do it only if a checkpoint has yet to be loaded, or all
+            # learning rates are 0. The rate alone proves nothing, since a warm-up starts at 0 too.
+            awaits_load = self.resume is not None and self.resume.awaits_load()
+            if awaits_load or (gradients and not any(group["lr"] for group in groups)):
+                # Of a DTensor, only this rank's shard is read, so that no collective is needed.
+                return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
+        return False
+
+
 class OptimizerSteps:
     """Counts steps from the calls of `optimizer.step()`.
 
@@ -63,12 +93,10 @@ class OptimizerSteps:
         """Ignore optimizer steps, because they are not training."""
         self.guard = Guard("step counter", rank.warn)
 
-        self._resume: ResumeStatus | None = None
         self._rank = rank
         self._training = training_of(rank)
 
-        self._checked_for_empty_step: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The optimizers whose first step has been checked for being empty."""
+        self._empty_steps = _EmptyStepDetector()
         self._in_empty_step = False
         """The running `optimizer.step()` only creates the optimizer's state."""
         self._running: list[weakref.ref[Any]] = []
@@ -109,8 +137,9 @@ class OptimizerSteps:
             return
         if self._running:
             self._unwind(optimizer)  # if its last step raised, its end was never seen
-        if not self._running:
-            self._in_empty_step = not self._training.step and self._is_empty_step(optimizer)
+        is_outermost = not self._running
+        if is_outermost:
+            self._in_empty_step = not self._training.step and self._is_source and self._empty_steps.is_empty(optimizer)
             if not self._in_empty_step:
                 self._training.before_update(optimizer)
             # A new round begins, but no batch read has begun its step.
@@ -160,7 +189,7 @@ class OptimizerSteps:
 
         That is false for a GAN's G, whose step was counted at D. If another source counts the steps, it is always true.
         """
-        return optimizer in self._round or not (self._is_source and self._round)
+        return optimizer in self._round or not self._is_source or not self._round
 
     def _count(self, optimizer: Any) -> None:
         """Count a step if this update begins a round. Otherwise only add the optimizer to the current round."""
@@ -190,33 +219,11 @@ class OptimizerSteps:
         self._output_step = self._training.step + 1
         self._training.begin_step(self._output_step)
 
-    def _is_empty_step(self, optimizer: Any) -> bool:
-        """Return whether this is a dummy first step, which only creates the optimizer's state.
-
-        Such a step has no gradients other than zeros. Reading them waits for the device, so that is done only on a
-        suspicion: a checkpoint has yet to be loaded, or all learning rates are 0. The rate alone proves nothing, since
-        a warm-up starts at 0 too.
-        """
-        if not self._is_source or optimizer in self._checked_for_empty_step:
-            return False
-        self._checked_for_empty_step.add(optimizer)
-
-        with contextlib.suppress(Exception):  # an unusual optimizer or tensor
-            if is_capturing():
-                return False
-            groups = optimizer.param_groups
-            gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
-            awaits_load = self._resume is not None and self._resume.awaits_load()
-            if awaits_load or (gradients and not any(group["lr"] for group in groups)):
-                # Of a DTensor, only this rank's shard is read, so that no collective is needed.
-                return not any(getattr(gradient, "_local_tensor", gradient).any() for gradient in gradients)
-        return False
-
     # Steps that were taken elsewhere
 
     def follow_resume(self, resume: ResumeStatus) -> None:
         """Allow for the empty step with which a script may create the optimizer's state before it loads."""
-        self._resume = resume
+        self._empty_steps.resume = resume
 
     def continue_from(self, done: int, *, after_warm_up: bool = False) -> None:
         """Go on counting from `done`, the step of the checkpoint that the script has loaded.

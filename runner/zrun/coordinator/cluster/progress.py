@@ -29,24 +29,25 @@ class ProgressChecks:
 
     def check(self) -> None:
         """Process the heartbeats received since the last call, once per job."""
-        reporters = self.heartbeat_sender_by_job
+        senders = self.heartbeat_sender_by_job
         self.heartbeat_sender_by_job = {}
-        for name, node_entry in reporters.items():
+        for name, sender in senders.items():
             with self._progress_errors.job(name):
-                source = self._node_to_inspect(name, node_entry)
-                # The serial is 0 if the node has reconnected but not reported yet. It would then wrongly look idle.
-                if source is not None and source.serial and self._cluster.table.nodes.get(source.node) is source:
-                    self._cluster.emit_node_events(source)
+                node_entry = self._node_to_inspect(name, sender)
+                if node_entry is not None and self._has_current_report(node_entry):
+                    self._cluster.emit_node_events(node_entry)
                     self._cluster.schedule()
                 elif name in self._cluster.jobs:
                     # There is nothing to journal, but the dashboard's streams should show the new heartbeats.
                     self._cluster.changed(name)
 
-    def _node_to_inspect(self, name: str, node_entry: NodeEntry) -> NodeEntry | None:
-        """Return the node whose report may give job `name` a new event, or None if there is no need to look.
+    def _has_current_report(self, node_entry: NodeEntry) -> bool:
+        # The serial is 0 if the node has reconnected but not reported yet. It would then wrongly look idle.
+        # And if its agent has restarted since the heartbeat, the table has a new entry for it.
+        return bool(node_entry.serial) and self._cluster.table.nodes.get(node_entry.node) is node_entry
 
-        `node_entry` is the node that has just sent a heartbeat.
-        """
+    def _node_to_inspect(self, name: str, sender: NodeEntry) -> NodeEntry | None:
+        """Return the node whose report may give job `name` a new event, or None if there is no need to look."""
         job = self._cluster.live.get(name)
         if job is None or job.state.current is None:
             return None
@@ -54,25 +55,21 @@ class ProgressChecks:
         journaled = job.journaled
         now = self._cluster.clock.now()
 
-        # After a failure, a *roll call* compares the collectives that the ranks have reached. Until one has explained
-        # this attempt's failure (`rolled`), newer heartbeats may change its result, so look at the failed node again.
-        if journaled.rolled != attempt.number:
-            for node, attempt_number in journaled.failures:
-                # Skip nodes lost since: processing their last report again would bring them back.
-                if attempt_number == attempt.number and node in journaled.heard:
-                    return self._cluster.table.nodes.get(node)
+        if (failed_node := _node_with_unexplained_failure(job, attempt.number)) is not None:
+            return self._cluster.table.nodes.get(failed_node)
 
-        # Otherwise, look only if the attempt's first step is not journaled yet, or its journaled progress is old.
-        is_due = journaled.started != attempt.number or now - journaled.verified_at >= VERIFY_EVERY_S
-        if is_due and journaled.may_scan_rows(len(attempt.assignments), now):
-            return node_entry
+        awaits_first_step = journaled.started != attempt.number
+        is_progress_old = now - journaled.verified_at >= VERIFY_EVERY_S
+        # Scans of a large attempt's rows are rate-limited.
+        if (awaits_first_step or is_progress_old) and journaled.may_scan_rows(len(attempt.assignments), now):
+            return sender
         return None
 
     def record(self, job: JobRecord) -> None:
         """Journal the current progress before a node's rows are lost; it is otherwise journaled only periodically."""
         attempt = job.state.current
         now = self._cluster.clock.now()
-        # An attempt is `down` once its processes are gone. Scans of a large attempt's rows are rate-limited.
+        # An attempt is `down` once its processes are gone.
         if attempt is None or attempt.down or not job.journaled.may_scan_rows(len(attempt.nodes), now):
             return
 
@@ -81,3 +78,19 @@ class ProgressChecks:
         # `verified` is the attempt and step of the newest journaled progress.
         if step and job.journaled.verified < (attempt.number, step):
             self._cluster.emit(job.id, ProgressVerified(attempt.number, step))
+
+
+def _node_with_unexplained_failure(job: JobRecord, attempt_number: int) -> str | None:
+    """Return a node on which a rank of this attempt has failed, as long as newer heartbeats may show why.
+
+    A failure may be explained by a *roll call*, which compares the collectives that the ranks have reached.
+    """
+    journaled = job.journaled
+    is_explained = journaled.rolled == attempt_number
+    if is_explained:
+        return None
+    for node, failed_attempt in journaled.failures:
+        # A node that has been lost since is no longer in `heard`. Processing its last report would bring it back.
+        if failed_attempt == attempt_number and node in journaled.heard:
+            return node
+    return None

@@ -73,19 +73,17 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
 
     Provably mismatched collectives are reported after `_MISMATCH_LIMIT`, even if no rank is over its limit.
     """
-    unstopped_ranks = [observed for observed in live_ranks if observed.row.state != "T"]
-    is_any_over_limit = any(observed.over for observed in unstopped_ranks)
-    may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in unstopped_ranks)
     # A rank that a signal has stopped (state T) is left to proofs.py.
-    if not (is_any_over_limit or may_mismatch) or len(unstopped_ranks) < len(live_ranks):
+    if any(observed.row.state == "T" for observed in live_ranks):
+        return None
+    is_any_over_limit = any(observed.over for observed in live_ranks)
+    may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in live_ranks)
+    if not (is_any_over_limit or may_mismatch):
         return None
 
     diagnosis = _diagnose(live_ranks, context.meetings)
     culprits = diagnosis.culprits
-    # A diagnosis is `certain` if the culprits cannot unblock themselves, as in a deadlock. To prove a hang, they
-    # must also be idle. The CPU time of a rank whose GPU has stalled may be mere spinning, and does not count.
-    are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in culprits)
-    provable = diagnosis.certain and are_idle
+    provable = _is_provable(diagnosis)
     limits = [observed.limit for observed in culprits]
     if provable and diagnosis.kind == "mismatched":
         limits.append(_MISMATCH_LIMIT)
@@ -98,6 +96,13 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     if min(observed.quiet_s for observed in culprits) < limit.seconds:  # a culprit still makes progress
         return _check_slow(context, diagnosis, limit, len(live_ranks))
     return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=provable)
+
+
+def _is_provable(diagnosis: Diagnosis) -> bool:
+    """Whether the culprits are idle, and it is `certain` that they cannot unblock themselves, as in a deadlock."""
+    # The CPU time of a rank whose GPU has stalled may be mere spinning, and does not count.
+    are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in diagnosis.culprits)
+    return diagnosis.certain and are_idle
 
 
 def _weigh_signs(
@@ -113,21 +118,23 @@ def _weigh_signs(
     culprits = diagnosis.culprits
     quiet = min(observed.quiet_s for observed in culprits)
 
-    # A *second sign* speaks for a hang: peers wait for the culprits, or those use no CPU, are in uninterruptible sleep
-    # or are blocked on the GIL. Without one, they must have begun to train, and be well over the limit.
-    second_signs = find_second_signs(diagnosis, limit)
-    computing = not second_signs and not any(observed.blocked for observed in culprits)
-    if not second_signs:
-        if not all(observed.row.step for observed in culprits) or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
+    # The duration alone is weak evidence, so look for other signs of a hang: peers wait for the culprits, or those use
+    # no CPU, are in uninterruptible sleep or are blocked on the GIL.
+    hang_signs = find_second_signs(diagnosis, limit)
+    computing = not hang_signs and not any(observed.blocked for observed in culprits)
+    if not hang_signs:
+        have_begun_training = all(observed.row.step for observed in culprits)
+        if not have_begun_training or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
             return None
-        second_signs = [f"step {culprits[0].row.step} unchanged"]
+        hang_signs = [f"step {culprits[0].row.step} unchanged"]
 
     because = [
         f"no progress for {quiet:.1f} s; the limit of this phase is {format_seconds(limit.seconds)} ({limit.source})"
     ]
     if not all(observed.recorded for observed in live_ranks):
         because.append("collectives are not recorded for this script: only step progress is known")
-    confidence = confidence_of(diagnosis, live_ranks, second_signs, provable=provable)
+    because += hang_signs
+    confidence = confidence_of(diagnosis, live_ranks, hang_signs, provable=provable)
 
     # Signs of work or of a deliberate wait speak against a hang. They prevent no suspicion, but mark it as `busy`.
     work_signs = _signs_of_work(context, diagnosis, now)
@@ -140,7 +147,6 @@ def _weigh_signs(
         waiting_signs = _signs_of_waiting(context, diagnosis, live_ranks)
 
     text = summarize_stall(diagnosis, len(live_ranks))
-    because += second_signs
     if not provable:  # these signs explain a longer wait, and a proved hang gets none
         because += work_signs + waiting_signs
     return build_suspicion(

@@ -64,7 +64,6 @@ class FileOperations:
         self._rules = BackupRules(
             rank, ledger, earlier, recorder=recorder, resumption=resumption, backups=backups, removed=removed
         )
-        """Its `keep_*` methods back up a file if that is needed. `in_place` means overwritten, not unlinked."""
 
     def on_event(self, event: FileEvent) -> None:
         if event.operation is Operation.READ and self._resumption.awaits_read:
@@ -98,43 +97,47 @@ class FileOperations:
         if kind is Kind.STATE and self._recorder.is_tracked(path):
             self._resumption.before_save()
         earlier_file = self._earlier.get(path)
-        self._rules.keep_last_healthy(path, in_place=True)
-        self._rules.keep_earlier(path, path, in_place=True)
+        self._back_up(path, in_place=True)
         # Whatever its name, a file that was part of an earlier attempt's save is part of a save again.
         if not kind and earlier_file is not None:
             kind = earlier_file.kind
         self._recorder.record_file(path, kind, known=earlier_file is not None, holds=holds)
+
+    def _back_up(self, path: Path, *, in_place: bool) -> None:
+        """Keep what is at `path`, if it may still be needed. `in_place` means that it is overwritten, not unlinked."""
+        # While the loss is not finite, the last save from before that is needed.
+        self._rules.keep_last_healthy(path, in_place=in_place)
+        # So is an earlier attempt's log, and its save unless the script has resumed. This also unlists the file.
+        self._rules.keep_earlier(path, root=path, in_place=in_place)
 
     def _move(self, source: Path, target: Path) -> None:
         """Back up what the rename will replace, and list each moved file under its new path."""
         replaces_earlier_file = target in self._earlier
         if source.is_dir():
             self._recorder.record_folder(staging.final_name(target))
-        self._rules.keep_last_healthy(target, in_place=False)
-        self._rules.keep_earlier(target, target, in_place=False)
+        self._back_up(target, in_place=False)
         if _is_occupied_folder(target):  # the rename is bound to fail, so the files stay where they are
             return
 
         for file in files_of(source):
             path = staging.final_name(file)
             new_path = staging.final_name(target / file.relative_to(source))
-            if path in self._earlier:
-                self._earlier[new_path] = self._earlier.pop(path)
-                self._backups.follow_rename(path, new_path)
-                if path in self._checkpoints:
-                    self._checkpoints[new_path] = self._checkpoints.pop(path)
-            elif path in self._recorder.written:
-                self._recorder.written[new_path] = self._recorder.written.pop(path)
+            if path in self._earlier or path in self._recorder.written:
+                self._rename_listed_file(path, new_path)
             else:  # written under a temporary name, or by another rank
                 self._recorder.record_file(new_path, file_types.kind_of_name(new_path), known=replaces_earlier_file)
-                continue
-            self._ledger.append(
-                "moved",
-                path=str(path),
-                target=str(new_path),
-                step=self._recorder.step_of(new_path),
-                new=not new_path.exists(),
-            )
+
+    def _rename_listed_file(self, path: Path, new_path: Path) -> None:
+        if path in self._earlier:
+            self._earlier[new_path] = self._earlier.pop(path)
+            self._backups.follow_rename(path, new_path)
+            if path in self._checkpoints:
+                self._checkpoints[new_path] = self._checkpoints.pop(path)
+        else:
+            self._recorder.written[new_path] = self._recorder.written.pop(path)
+
+        step = self._recorder.step_of(new_path)
+        self._ledger.append("moved", path=str(path), target=str(new_path), step=step, new=not new_path.exists())
 
     def _remove(self, root: Path) -> None:
         """Back up the files that must survive the deletion of `root`, and drop all its files from the lists."""
