@@ -116,6 +116,7 @@ class Agent:
         token = (lambda: config.given_token) if config.given_token else credential.token
         self._client = CoordinatorClient(config.address, token, self._hello, self._report, self._on_message, self._log)
         self._watches_stdin = bool(config.given_token)
+        """A launcher that has passed the token on stdin keeps that open, so its end shows that the launcher is gone."""
         self._is_launcher_gone = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.alone())
@@ -338,6 +339,7 @@ class Agent:
             self.end("the coordinator and the other nodes were unreachable for too long")
 
     def _protect_snapshots(self, now: float) -> None:
+        """Tell each job whether this node's memory may soon be lost, so that it can write its snapshot to disk."""
         quiet_s = self._reachability.reach.quiet_s
         # DECIDE is the fraction of a lease after which a node gives up on a silent coordinator.
         is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced

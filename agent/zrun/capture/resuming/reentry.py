@@ -57,10 +57,11 @@ class ReentryHost(Protocol):
     tracker: Tracker
     """Follows the script's file operations and its own checkpoints."""
     passes: Passes
-    """Follows the iterators of DataLoaders."""
+    """Follows the iterators of DataLoaders. In this name, a pass is a whole run through a loader."""
     logs: Logs
     """Follows the script's log files."""
     files: ChangedFiles
+    """Its `protected` part has copies of files that the restarted set-up has replaced or deleted."""
 
     def found_no_state(self) -> None:
         """Go on as in a first attempt."""
@@ -69,7 +70,10 @@ class ReentryHost(Protocol):
         """Return whether `own` is true on every rank. Collective."""
 
     def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
-        """Begin to save again, now that the script is at the top of the saved pass."""
+        """Begin to save again, now that the script is at the top of the saved pass.
+
+        `feeders` are the generators and iterators from which the step loop draws its items.
+        """
 
 
 class Reentry:
@@ -103,6 +107,7 @@ class Reentry:
         self._has_checked_settings = False
 
         self._loaded: LoadedState | None = None
+        """The saved variables. Its `facts` are the rest of the record, such as the loops' positions and logs' sizes."""
         self._risks_at_load = 0
         """How many resume risks the rank had reported when the state was loaded."""
 
@@ -257,6 +262,7 @@ class Reentry:
         skipper = StepLoopSkipper(level, layers, self._loaded, self._host.passes, self._set_up_iterators)
         self._skippers[self._level] = skipper
         self._step_skipper = skipper
+        # The step loop's skipper also sees each read from a DataLoader, and traces the header to find its feeders.
         self._host.passes.before_read = skipper.before_read
         skipper.trace_header(frame)
 
@@ -264,7 +270,6 @@ class Reentry:
 
     @property
     def _feeders(self) -> Feeders | None:
-        """The generators from which the step loop's header has drawn its item."""
         return None if self._step_skipper is None else self._step_skipper.feeders
 
     def _scopes(self, frame: FrameType) -> list[Scope]:

@@ -1,5 +1,6 @@
 """The one walk over a script's objects. It yields the path, value and fingerprint of what they hold.
 
+From the root `trainer`, it may yield `trainer`, `trainer.meters`, `trainer.meters[train]` and so on.
 The walk only looks. Its callers decide what to follow, and then save or report what it has found.
 
 A *fingerprint* is a cheap summary of a value. Comparing two of them shows whether training has changed the value. A
@@ -161,6 +162,7 @@ class Walker:
     def _entries_of_attributes(self, entry: Found, members: Mapping[str, Any]) -> list[Found]:
         inside = []
         depth = entry.depth + 1
+
         for name, value in members.items():
             if _can_examine(value):
                 path = f"{entry.path}.{name}"
@@ -178,6 +180,8 @@ class Walker:
                     )
                 )
         return inside
+
+    # What to follow. Subclasses override these methods.
 
     def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
         """Return the keys and items to follow, or None for a value that is not followed as a container."""

@@ -104,7 +104,10 @@ class FrozenTensors:
     # Before the first step
 
     def _identify(self, known: dict[str, FrozenShard] | None = None) -> tuple[list[Shard], dict[str, FrozenShard]]:
-        """Return the frozen shards that are large enough, and their descriptions by key, unless those are `known`."""
+        """Return the frozen shards that are large enough, and by key the content id, dtype and shape of each.
+
+        Computing the ids reads all the data. To avoid that, pass an earlier result that is still valid as `known`.
+        """
         try:
             shards = [shard for shard in self._train_state.frozen_shards() if shard.bytes >= _SMALLEST_SHARD]
             if known is None:
@@ -173,7 +176,7 @@ class FrozenTensors:
         return self._unchanged(omittable)
 
     def _keys_to_save(self, stop_by: float | None) -> set[str]:
-        """Return the frozen shards that a resume could get from neither the files nor the store. Collective."""
+        """Return the frozen shards that a resume cannot count on getting from elsewhere. Collective."""
         writer = self._storage.writer
         if writer is not None:
             writer.forget_deleted()
@@ -240,7 +243,10 @@ class FrozenTensors:
         return omitted
 
     def note(self) -> FrozenNote:
-        """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it."""
+        """Return the findings so far, for zrun.state.snapshot.omission. Any thread may call it.
+
+        They are the frozen tensors' names, the content ids found in the files, and the files' sizes and mtimes.
+        """
         in_files = self._comparison.ids_in_files()
         return {"names": self._names, "found": in_files, "files": self._comparison.stamps}
 

@@ -139,7 +139,8 @@ class MemoryCadence:
         """Note when the training began, and what its first snapshot cost. `allows` does this too."""
         if self._began_s is None and step > self._resumed:
             self._began_s = measured.trained_s
-        # The first snapshot is *free*: once its cost is known, the account is told not to charge it.
+        # Two kinds of snapshot are unusually slow, and so are *free*: the first, and one into a slot that is still
+        # being pinned. Once the cost of one is known, the account is told not to charge it.
         if self._account.awaits_free_cost and measured.cost_s is not None:
             self._account.end_free_snapshot(measured)
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
@@ -187,10 +188,11 @@ class MemoryCadence:
             self._gap_s = measured.trained_s - self._taken_s
         self._taken_step = step
         self._taken_s = measured.trained_s
+
         self._has_taken_second = self._account.knows_first_cost  # if that cost is known, this one is not the first
         if self._has_taken_second and measured.slot is SlotState.PINNING:
-            # A copy into a slot that is not pinned yet is unusually slow, so it is not charged.
             self._account.begin_free_snapshot(measured)
+
         self._earliest = step + 1
         self.next_at = step + self._steps_until_next(step, measured)
 

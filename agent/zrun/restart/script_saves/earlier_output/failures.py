@@ -46,8 +46,11 @@ class ScriptProgress(Protocol):
 class FailureExaminer:
     """Compares the script's error with the earlier attempts' `entries` of the ledger, and with their `checkpoints`.
 
-    The `handover` gives a restarted script its checkpoint through its arguments. `handover.passed` is that checkpoint,
-    or None. No method of this class changes anything.
+    The folder is not the only suspect. The `handover` may have added `--resume out/step-100` to the script's arguments,
+    and the script may have failed on that. `handover.passed` is that checkpoint, or None. The option's value may be a
+    guess, so `handover.trial` tries the possible values in successive attempts.
+
+    No method of this class changes anything.
     """
 
     def __init__(
@@ -111,6 +114,7 @@ class FailureExaminer:
         with suppress(OSError):  # a folder that cannot be checked is not moved
             own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
             folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
+            # If a rename has not helped, another is tried only for a folder that the error names. So make no guess.
             if is_aside:
                 return folders_in_error, likely_outputs
             if not folders_in_error:
@@ -136,8 +140,8 @@ class FailureExaminer:
     def _is_from_argument(self, error: BaseException) -> bool:
         """Return whether the error seems to come from the checkpoint that zrun has passed.
 
-        An error about an existing folder is the same whichever checkpoint zrun passes. So if the error has changed
-        together with the arguments, they are its likely cause.
+        Say that attempt 2 has failed with `--resume out/step-100`, and attempt 3 fails with `--resume out`. An error
+        about an existing folder would be the same both times. So if it differs, the argument is its likely cause.
         """
         passed = self._handover.passed
         if passed is None:

@@ -142,6 +142,8 @@ class FileOperations:
     def _remove(self, root: Path) -> None:
         """Back up the files that must survive the deletion of `root`, and drop all its files from the lists."""
         self._rules.keep_last_healthy(root, in_place=False)
+        # A restarted script may clear its output folder in its set-up. If zrun then restores its own state, the
+        # training continues, and the deleted saves are put back. `keep_for_restore` keeps and unlists those.
         may_be_put_back = self._rules.may_put_back()
         if not self._earlier and not self._recorder.written:
             return
