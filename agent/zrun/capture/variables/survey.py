@@ -1,12 +1,10 @@
 """Walks all that the script's variables reach, and turns it into a Graph. Each save makes one such *survey*.
 
-The *graph* is the saved form of the script's variables (graph.py). It has a *node*, which is a dict, for each object.
-Immutable values such as numbers are *atoms*, which need no node. A node refers to another as `[index]`, and takes its
-fields from the object's View (views/). A value whose state cannot be seen is *refused* with a RefusalError, and zrun
-then stops saving the loop.
+The Graph is the saved form of the variables. It has a *node*, which is a dict, for each object. Immutable values such
+as numbers, the *atoms*, are stored in place. In outline, `losses = [0.5, best]` in `main()` becomes:
 
-    scope    the variables of one frame, module or class
-    path     the way from a scope to a value, such as `main.trainer.history[loss]`
+    node 6   {"path": "main.losses", "kind": Kind.LIST, "items": [0.5, [7]]}     `[7]` refers to node 7
+    node 7   the object `best`
 """
 
 from collections.abc import Collection, Mapping
@@ -68,18 +66,23 @@ class GraphSurvey(Walker):
         """Records the data of tensors, arrays and large containers."""
         self._held = held
         self._viewer = Viewer(history.own, held)
+        """Gives each value's View: its kind, its items and its members, such as attributes."""
         self._children: dict[int, _Children] = {}
-        """By a value's id, from its description until the walk enters it."""
+        """What `items` and `members` will tell the Walker about each value, by the value's id."""
 
         watched = WatchedValues(names, held)
         self.watched = watched.fingerprints
-        """The fingerprint of each value that has one of the `names`."""
+        """The fingerprint of each value that a loop's header may use."""
         self._linker = NodeLinker(self.graph.nodes, history, watched)
+        """Reserves a node for each object at the first reference to it."""
         self.values = self._linker.values
         """The live value of each node."""
 
     def run(self, scopes: list[Scope]) -> Graph:
-        """Describe the scopes. Raises RefusalError."""
+        """Describe the scopes, each of which has the variables of one frame, module or class.
+
+        Raises RefusalError for a value that cannot be saved. zrun then stops saving the loop.
+        """
         history = self._history
         # A variable is *late* if the training loops assign it, or its scope has appeared since the baseline. A
         # restart's set-up may not make those. They are walked last, so that a value with several paths gets one that
@@ -118,6 +121,7 @@ class GraphSurvey(Walker):
     # Walking
 
     def _follow(self, roots: list[tuple[str, Any]]) -> None:
+        """Fill in the nodes of all that these (path, value) pairs reach."""
         for entry in self.walk(roots):
             index = self._linker.indexes[id(entry.value)]
             # An empty node has been reserved, but not described yet.
@@ -169,7 +173,7 @@ class GraphSurvey(Walker):
 
         if view.kind is Kind.OBJECT:
             self._note_object(node, index, value)
-        elif view.kind is Kind.PASS:
+        elif view.kind is Kind.PASS:  # a DataLoader's iterator
             self.passes.append((node, value))
 
         # Refuse a value that a resume could not create again, such as a closure that the training has made.

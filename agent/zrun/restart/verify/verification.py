@@ -35,10 +35,19 @@ from zrun.watch.steps.training import StepSource, training_of
 
 
 class Verifier:
-    """Decides when each check runs. Saves and resumes leave their work pending until training continues.
+    """Decides when each check runs.
 
-    That is the same point in both attempts: the start of the next step if a framework has given its model to
-    `use_model`, and otherwise the start of the next optimizer step.
+    A script may still change its weights after a save or a load. So these calls only leave work pending, which
+    `_continue_from_state` does when training continues:
+
+        call              what has happened              the pending work
+        saving            the script saves               add its later changes to the reference
+        restored          zrun has restored its state    check that the state is still as restored
+        expect            a checkpoint is being loaded   compare the weights with its reference
+        look_for_resume   the script may load one        find out whether it has, and if so compare likewise
+
+    Training continues at the same point in both attempts: the start of the next step if a framework has given its model
+    to `use_model`, and otherwise the start of the next optimizer step.
 
     No method is collective, and the only exception that reaches the script is ResumeRiskError.
     """
@@ -47,9 +56,12 @@ class Verifier:
         self.guard = Guard("the check of resumed weights", rank.warn)
         self.has_other_steps = False
         """The global batch has changed, so repeated steps cannot be compared."""
+
+        # `follow_script_saves` sets these three.
         self._references: References | None = None
         self._resume_finder: ResumeFinder | None = None
         self._paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Keeps zrun's own file operations from being taken for the script's."""
 
         self._rank = rank
         self._training = training_of(rank)
@@ -89,11 +101,13 @@ class Verifier:
     def follow_script_saves(
         self, references: References, resume_finder: ResumeFinder, paused: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        """Call once if the script's files are tracked. Inside `paused`, file operations are not the script's."""
+        """Call once if the script's files are tracked. Without that, no references are written."""
         self._references = references
         self._resume_finder = resume_finder
         self._paused = paused
         self._step_checks.paused = paused
+
+    # The start and the end of a framework's loop
 
     def use_model(self, model: Any) -> None:
         """Call with the wrapped model once a framework has loaded it, and with None when it has left its loop."""
@@ -131,8 +145,8 @@ class Verifier:
         with self.guard, self._paused():
             # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
-            # The resume had no step left, so nothing has reported its weights, which the script may go on to use.
-            # Without `by_zrun`, a difference is reported as a risk, and does not fail the resume.
+            # A resume that is still pending had no step left to train. The script may go on to use its weights, so
+            # report them now. `by_zrun=False` makes a difference a warning, where it would otherwise end the job.
             if resume is not None and loaded is not None:
                 self._checkpoint_check.report_weights(replace(resume, by_zrun=False), loaded)
 
@@ -213,8 +227,8 @@ class Verifier:
         """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
             with self.guard, self._paused():
-                # A resume is `shared` if all ranks see the same references. `_check` then continues the save's count of
-                # steps. Allow that only if the weights seem to come from that save.
+                # If all ranks have `shared` references, `_check` numbers the next steps from the save's step on. That
+                # would be wrong for a script that has only read the file, so its weights must show the load too.
                 renumbers = resume.shared and comparable and self.is_loaded(resume)
                 self._check(replace(resume, shared=renumbers), comparable=comparable)
 
@@ -228,8 +242,8 @@ class Verifier:
 
         is_new_optimizer = optimizer is not None and optimizer not in optimizers
         if optimizer is not None:
-            # Track which optimizers are still in use: those that have stepped since this one's previous call. If A, B
-            # and A make the calls 7 to 9, `optimizers` becomes {A: 9, B: 8}, and this round of them began at call 7.
+            # An optimizer counts as in use if it has stepped since this one's previous step. `optimizers` has the
+            # number of each one's latest call. After A, B, A as calls 7 to 9, it is {A: 9, B: 8}, and `round_began` 7.
             self._weights.round_began = optimizers.get(optimizer, self._weights.round_began)
             optimizers[optimizer] = self._steps.calls
 

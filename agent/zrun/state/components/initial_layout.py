@@ -1,11 +1,11 @@
-"""Tracks buffers that training resizes or creates, and parameters that it casts, freezes or unfreezes.
+"""Repeats at a resume what training has done to a model's tensors, apart from changing their values.
 
-Examples are a growing memory bank, and a bias that a quantized layer casts in its first forward pass. A restarted
-script builds these tensors as they were at first, so they would not fit the checkpoint. A checkpoint therefore also
-records their initial *form*, which is their dtype and shape. If the restarted script's tensors match that, they are
-given the saved form before the load.
+A restarted script builds its model as it was at first, and a load only copies values into it. Three independent classes
+each remember one aspect of the initial model, record at a save how it has changed, and repeat that change at a load:
 
-These records are among the checkpoint's *values*, its data other than tensors.
+    InitialLayout       resized or new buffers, such as a growing memory bank, and cast parameters
+    RequiresGradFlags   frozen or unfrozen parameters
+    OwnModuleDtypes     casts in a module that is saved through its own state_dict()
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -22,22 +22,27 @@ from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.shards import inner_tensors, is_sharded, is_wrapper
 
 INITIAL_SHAPES_KEY: Final = "began"
-"""Key in a model's values: the initial [dtype, *shape] of each resized or cast tensor, or None if it did not exist."""
+"""A key in a checkpoint's `values`, its data other than tensors. It says how a model's changed tensors began.
+
+Each has its initial [dtype, *shape], or None if training has created it.
+"""
 
 _REQUIRES_GRAD_KEY: Final = "freed/parameters"
 """Key in the values: `requires_grad` of each parameter for which it has changed."""
 
 _Form = tuple[torch.dtype, tuple[int, ...]]
+"""A tensor's dtype and shape."""
 
 
 class InitialLayout:
     """The initial shapes and dtypes of the models' tensors. Create it before training.
 
-    A save stores the result of `changed`. A restore compares `shapes` with the checkpoint, calls `adopt`, and then
-    loads the tensors.
+    Say that a buffer grows from [0, 8] to [500, 8]:
 
-    Say that a buffer grows from [0, 8] to [500, 8]. The save records [0, 8] as its initial shape. The restarted script
-    builds [0, 8] again, which matches, and `adopt` resizes the buffer to [500, 8].
+    1. A save stores the result of `changed`, which says that the buffer began as [0, 8].
+    2. The restarted script builds [0, 8] again. The restore compares `shapes` with the saved record, and so knows that
+       the difference comes from training, and not from an edit of the script.
+    3. `adopt` resizes the buffer to [500, 8], so that the saved tensor can be loaded into it.
 
     Tensors are named `<component>/<name>`, such as `model/fc.weight`. A ModuleIndex lists one model's tensors.
     """
@@ -66,6 +71,7 @@ class InitialLayout:
         """
 
     def rename(self, rename: Callable[[str], str]) -> None:
+        """Track each tensor under the name that `rename` returns for its present one."""
         self._initial_buffers = {rename(name): form for name, form in self._initial_buffers.items()}
         self._initial_parameters = {rename(name): form for name, form in self._initial_parameters.items()}
         self._lazy = set(map(rename, self._lazy))
@@ -189,6 +195,7 @@ class RequiresGradFlags:
         """Parameters whose flag was ever seen to differ. It is saved from then on, even if it changes back."""
 
     def rename(self, rename: Callable[[str], str]) -> None:
+        """Track each tensor under the name that `rename` returns for its present one."""
         self._initial_flags = {rename(name): flag for name, flag in self._initial_flags.items()}
         self._toggled = set(map(rename, self._toggled))
 

@@ -5,13 +5,6 @@
             ...                      afterwards complete_step, and Training.end_step, which saves or stops
                                      leave, when the loop is over
                                      exit, when the block is over
-
-The *feeder* supplies this rank's *share* of each global batch, and keeps the position in the data. The *audit* warns of
-state that would not be restored, and the loss monitor carries out `data.on_bad_loss`. Each step is seeded, unless the
-setting `rng: stream` has the generators saved instead.
-
-`context.heartbeat` is None if the script runs without zrun. `context.faults` and `context.trace` serve `zrun drill`,
-which injects faults and compares the run with an undisturbed one.
 """
 
 import time
@@ -71,19 +64,26 @@ class Loop:
         self.stage = Stage.CREATED
         self.step = 0
         self.share: Share | None = None
-        """The current batch."""
+        """This rank's part of the current global batch."""
         self.weight = 1.0
         """The loss weight of the current batch."""
         self.in_step = False
         """Set while the script has the step's batch."""
 
         self.run_state = RunState(context)
+        """Holds `run.state`, the values that the script wants saved."""
         self.saver = StateSaver(context, self)
+
+        # These three do nothing until `start` replaces them.
         self.feeder = Feeder(context)
-        """A stand-in until the loop starts, like the audit and the loss monitor below."""
+        """Supplies the batches, and keeps the position in the data."""
         self._audit: Audit | NoAudit = NoAudit()
+        """Warns of state that a resume would not restore."""
         self._losses: LossMonitor | NoLossMonitor = NoLossMonitor()
+        """Carries out the job's `data.on_bad_loss`."""
+
         self._reports = Reports(self._publish_metrics)
+        """Holds the metrics of `run.report()` until the device has computed them."""
         self._metrics = recorder_of(context)
         self._data = context.part(StepData)
         """Records which samples each step has got."""
@@ -97,6 +97,7 @@ class Loop:
         session_begins()
         self.training.use_session()
         self._rng = rng.RngState(context.settings.seed, self.rank)
+        # By default each step is seeded anew. Only with `rng: stream` do the generators run on, and so need saving.
         self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
         self.saver.open(self.train_state, self.rank, self._world_size)
         self.stage = max(self.stage, Stage.ENTERED)  # entering the Session again must not allow a second loop
@@ -187,6 +188,7 @@ class Loop:
     # Steps
 
     def steps(self, total: int | None) -> Iterator[Any]:
+        """Yield each step's batch, until `total` steps are done or the data ends."""
         if self.stage is Stage.CREATED:
             raise UsageError("steps() must be called inside `with Session(…) as run:`")
         self.require_unused("steps")
@@ -203,7 +205,7 @@ class Loop:
                     self.complete_step()
                     feeder.after_step(self.step)
                     self.training.end_step(last=total is not None and self.step >= total)
-                elif feeder.repeats:
+                elif feeder.repeats:  # only an epoch has ended, and the data begins again
                     epoch, _ = feeder.position
                     feeder.end_epoch(epoch, self.step)
                 else:  # the previous step has turned out to be the last
@@ -247,7 +249,7 @@ class Loop:
         self._data.release()  # the previous batch is no longer in use
         first_position = self.feeder.position if self.share is None else None
         context.raise_flag(Flag.IN_LOADER)
-        if context.faults is not None:
+        if context.faults is not None:  # faults are being injected, as by `zrun drill`
             context.faults.before_read(self.step, upcoming)
         share = self.feeder.read(self.step)
         context.lower_flag(Flag.IN_LOADER)
@@ -283,6 +285,7 @@ class Loop:
         self.in_step = False
         if check is not None:
             check()
+        # Wait for the device only if the loss monitor or a drill's trace needs this step's metrics now.
         self._reports.flush(wait=self._losses.active or self.context.trace is not None)
         self._losses.check(self.step)
         self.training.count_step(self.step)
@@ -291,7 +294,7 @@ class Loop:
         with self.context.own_work():
             self._audit.step_done(self.step, self.run_state.values)
 
-    # The Position that StateSaver saves
+    # Called by the StateSaver, to learn where the loop is
 
     def progress(self) -> Progress:
         return Progress(

@@ -1,9 +1,10 @@
 """Names the batches of a script's own DataLoader, so that a crash or a hang can be blamed on one. It changes no read.
 
-To *show* a batch is to put its id into the heartbeat and the log. During a read, the rank shows the batch that it waits
-for. Afterwards it shows the one that the script has received, which behind a prefetcher is an earlier one.
+The rank *shows* one batch at a time, by putting its id into the heartbeat and the log. During a read, that is the batch
+that it waits for. Afterwards, it is the one that the script works on. Behind a prefetcher, the two differ:
 
-A batch is named after its indices. That of a *stream*, an IterableDataset, has no name until it has arrived.
+    the prefetcher reads batch 3      batch 3 is shown, so a hang in the dataset is blamed on it
+    it hands batch 2 to the script    batch 2 is shown, so a crash in the model is blamed on that one
 """
 
 from typing import Any
@@ -27,13 +28,21 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class BatchNamer:
-    """Listens to each `next(iterator)` of the training thread. `record` describes that iterator's current pass."""
+    """Listens to each `next(iterator)` of the training thread. `record` describes that iterator's current pass.
+
+    A batch is named as early as possible, which depends on the loader:
+
+        with workers                     as `read` begins, by the indices that a worker was sent
+        without workers                  in `request`, when the sampler gives the indices in the middle of the read
+        a stream (an IterableDataset)    as `read` ends, by its number and content, because it has no indices
+    """
 
     def __init__(self, observers: Observers) -> None:
         self._rank = observers.rank
         self._training = observers.training
         self._guard = observers.guard
         self._received = observers.rank.part(ReceivedBatches)
+        """Shows and records the batches that have reached the script."""
         self._data = observers.rank.part(StepData)
         self._reading: NamedBatch | None = None
         """The batch of the current read, once it has a name."""
@@ -55,7 +64,7 @@ class BatchNamer:
 
         self._indices = None
         self._reading = None
-        # Workers have been sent the indices already. Without workers, they are known only in `request`.
+        # A stream's batch has no name yet, so for a stream this only stops showing the previous batch.
         if record.in_workers or record.is_stream:
             self._show_awaited(iterator, record.indices)
 
@@ -95,8 +104,7 @@ class BatchNamer:
     def _pass_on_received(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and have those shown and recorded.
 
-        Usually that is the batch just read. But behind a prefetcher that is `ahead` by 1, the read of batch 3 hands
-        batch 2 to the script. Each pass over a loader has a ReadAhead, which keeps track of that.
+        Usually that is the batch just read. The pass's ReadAhead holds it back if a prefetcher is `ahead` by 1 or more.
         """
         received_batches = self._received
         # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks. Their batches are

@@ -22,7 +22,10 @@ from zrun.worker.spawned.lightning import OwnRanks
 def hide_rank_variables(
     rank: RankContext, rank_variables: dict[str, str], user_variables: dict[str, str], nodes: Nodes | None
 ) -> None:
-    """Replace the `rank_variables`, which zrun has set, by the values that the user's own environment had."""
+    """Replace the `rank_variables`, which zrun has set, by the values that the user's own environment had.
+
+    `nodes` is None on a single node. There the command may also train by itself, without calling a launcher.
+    """
     for name in env.FROM_LAUNCHER:
         env.drop(name)
     env.change(user_variables | (_node_variables(nodes) if nodes else {}))
@@ -36,26 +39,33 @@ def hide_rank_variables(
 
 
 def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
-    """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK."""
+    """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK.
+
+    It then trains as the only rank. That does not apply in a process that it has forked, where `host.child` is set.
+    """
 
     def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
         # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
         if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not host.child:
+            # A variable that is set by now, such as the script's own MASTER_PORT, keeps its value.
             env.change(rank_variables | env.select(env.FROM_LAUNCHER))
         return original(url, rank, *args, **kwargs)
 
+    # "lone-rank" is this hook's name, by which the user can switch it off.
     if patches.is_on("lone-rank") and (hooks := patches.acquire("lone-rank", module)):
         hooks.around("_rendezvous_helper", rendezvous)
 
 
 def find_nodes(command: CommandDescription) -> Nodes | None:
     """Return this node's place and the address that the command's launchers may use, or None on a single node."""
+    # In torchrun's variables, a "group" is a node.
     if (count := int(env.get("GROUP_WORLD_SIZE") or 1)) == 1:
         return None
     port = int(env.get("MASTER_PORT"))
     if not command.runs_once_per_node:
-        # The script keeps torchrun's variables, so this job's own store occupies that port.
-        port += 2  # the kernel hands out ports in steps of two
+        # Nothing is hidden from an ordinary script, and its own process group uses MASTER_PORT. A launcher that it
+        # calls needs another port. Add 2, because the kernel hands out ports in steps of two.
+        port += 2
     return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
 
 
