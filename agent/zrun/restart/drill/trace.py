@@ -50,8 +50,10 @@ class Trace:
         self._drill = drill
         self._rank = rank
 
+        # What the current step has collected so far.
         self._metrics: dict[str, str] = {}
         self._rates: list[str] = []
+        """For each update, the learning rates of its parameter groups, as in "0.1 0.01"."""
         self._updates = StepUpdates()
 
         self._weights = AllWeights()
@@ -108,22 +110,22 @@ class Trace:
 
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed_step
         if counts_from_start_again and not session:
-            # The script may have resumed by itself. If its weights are now those of the baseline's step 41, then this
-            # is really step 41, and the offset is 40.
-            self.offset = self._find_in_baseline(weights) - 1
+            self.offset = self._offset_after_unseen_resume(weights)
         self._completed_step = step + self.offset
 
-        # The line consists of the step's "parts", and further details.
+        # A step may have several updates, as in a GAN, and an attempt's first step may lack the earlier ones. So their
+        # labels count back from the last: "", "of update -1", "of update -2".
+        rates_by_update = {}
+        for position, rates in enumerate(reversed(self._rates)):
+            update_label = f"of update -{position}" if position else ""
+            rates_by_update[update_label] = rates
+
+        # The record becomes the line's "step" and "parts", and `details` its other keys.
         record = StepRecord(self._completed_step)
         record.add(
             {
                 Part.SAMPLES: {} if batch is None else {"": batch},
-                # Count back from the step's last update, because an attempt's first step may lack the earlier ones.
-                # The keys are "" for the last update, "of update -1" for the one before, and so on.
-                Part.RATES: {
-                    f"of update -{position}" if position else "": rates
-                    for position, rates in enumerate(reversed(self._rates))
-                },
+                Part.RATES: rates_by_update,
                 Part.LOSSES: {name: value for name, value in self._metrics.items() if "loss" in name.lower()},
                 Part.WEIGHTS: weights,
             }
@@ -142,7 +144,8 @@ class Trace:
         self._rates = []
         self._updates = StepUpdates()
         self._write(record.to_line() | details)
-        # Usually `record_update` stops the rank before this step. It has not if zrun did not see the step's update.
+
+        # Usually `record_update` stops the rank before a step beyond the last. But zrun may have missed the update.
         if self._drill.steps and self._completed_step > self._last_step:
             self._wait_for_stop()
 
@@ -159,16 +162,20 @@ class Trace:
             self._write({"tensors": names, "unread": sorted(self._weights.unread)})
         return models
 
-    def _find_in_baseline(self, weights: Mapping[str, str]) -> int:
-        """Return the first step of the undisturbed run that ended with these trained weights, or else 1."""
+    def _offset_after_unseen_resume(self, weights: Mapping[str, str]) -> int:
+        """Return how many steps really came before a restart's "step 1", which has ended with these `weights`.
+
+        The script may have loaded a checkpoint without zrun seeing it. If the baseline had these weights after step 41,
+        the answer is 40. If it never had them, the answer is 0.
+        """
         # Compare only the digests. The models' labels may differ while some of several optimizers have not stepped.
         trained = {digest for label, digest in weights.items() if not label.startswith(UNTRAINED)}
         if trained and self._drill.baseline:
             with suppress(OSError), self._drill.baseline_trace(self._rank.rank).open("rb") as lines:
                 for line in parse_objects(lines):
                     if trained.issubset(line.get("parts", {}).get(Part.WEIGHTS, {}).values()):
-                        return int(line["step"])
-        return 1
+                        return int(line["step"]) - 1
+        return 0
 
     def _wait_for_stop(self) -> NoReturn:
         """Wait until the drill stops this rank.

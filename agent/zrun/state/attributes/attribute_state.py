@@ -168,7 +168,7 @@ class AttributeState:
         # A value that could not be saved counts as missing, unless this process has made it again by itself.
         set_by_this_process = saver.left_to_hooks | saver.paths_to_save
         # What has been restored must also be in every later save, even if it never changes again.
-        saver.paths_to_save |= restoration.apply(set_up=set_by_this_process, final=final)
+        saver.paths_to_save |= restoration.apply(recreated=set_by_this_process, final=final)
         if final:
             self.restored = {}
             self._torch_hooks.restore_ended()

@@ -5,6 +5,7 @@ An *owner* is an object whose attributes are saved, such as a callback. Each att
     "callback.count"     {"tensors": 70}            any ordinary value, with or without tensors
     "callback.ema"       {"state": {...}}           a state_dict(); likewise "module" and "generator"
     "callback.writer"    {"omitted": "the reason"}  a value that could not be saved
+    "callback.handle"    {"omitted": ""}            likewise, but the script's own hooks create it again
 
 The attribute name SELF stands for the owner's own state_dict().
 """
@@ -83,16 +84,16 @@ class Restoration:
         self._unpacker = Unpacker(finder, {}, lambda *_: None)
         """Turns saved values into live ones. This one is a placeholder, which each `apply` replaces."""
 
-    def apply(self, set_up: Collection[str], *, final: bool) -> set[str]:
-        """Restore what can be, and return those paths. `set_up` has the paths that this process has set by itself."""
+    def apply(self, recreated: Collection[str], *, final: bool) -> set[str]:
+        """Restore what can be, and return those paths. `recreated` has those that this process has set by itself."""
         # The objects that this restore has built are listed attribute by attribute, as they were saved.
         survey = AttributeSurvey(self._finder, lambda path, _: path in self.built)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
-        self._unpacker = Unpacker(self._finder, self._owners, self._fill)
+        self._unpacker = Unpacker(self._finder, self._owners, self._fill_built_object)
         self.restored = set()
         self.problems = {}
         self._follow_aliases(survey.aliases)
-        self._restore_all(set_up, final=final)
+        self._restore_all(recreated, final=final)
         for path in self.restored:
             self.left.pop(path, None)
 
@@ -102,46 +103,6 @@ class Restoration:
             self._owners.clear()
             self._unpacker = Unpacker(self._finder, {}, lambda *_: None)
         return self.restored
-
-    def _restore_all(self, set_up: Collection[str], *, final: bool) -> None:
-        missing_by_owner = self._find_missing_objects(set_up)
-        causes_of_start_over: set[str] = set()
-        for path in sorted(self._records, key=self._restore_order):
-            owner_path = split_path(path)[0]
-            record = self._records[path]
-            if path in self.restored:
-                continue  # along with the object that holds it
-            if reason := self._reason_to_leave(path):
-                self.left[path] = reason
-                continue
-            if self._is_covered_by_state_dict(path):
-                continue
-            # Say that `self.writer` could not be saved, and the restart lacks it. Restoring `self.has_writer = True`
-            # would keep the script from creating it. So the plain values of such an owner are not restored.
-            if owner_path in missing_by_owner and is_plain(record):
-                causes_of_start_over.add(missing_by_owner[owner_path])
-                self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
-                continue
-            try:
-                self._restore(path, final=final)
-            except Exception as error:  # also from a load_state_dict() of the script
-                self.problems[path] = message_of(error) or type(error).__name__
-                if has_objects(record):  # now these objects are missing too
-                    missing_by_owner.setdefault(owner_path, path)
-
-        for path in causes_of_start_over:
-            reason = self.problems.get(path, "it cannot be saved")
-            self.problems[path] = f"{reason}, so the plain values of its owner start over too"
-
-    def _find_missing_objects(self, set_up: Collection[str]) -> dict[str, str]:
-        """Return an object that each owner will lack after the restore, as in {"callback": "callback.writer"}."""
-        missing_by_owner: dict[str, str] = {}
-        for path in [path for path in self._records if self._is_missing(path, set_up)]:
-            if reason := self._reason_to_leave(path):
-                self.left[path] = reason
-            elif not self._is_covered_by_state_dict(path):
-                missing_by_owner[split_path(path)[0]] = path
-        return missing_by_owner
 
     def report(self, *, quiet: bool) -> None:
         """Say which edits the restore has overridden and, unless `quiet`, what may make the training differ."""
@@ -158,12 +119,59 @@ class Restoration:
                 hint = _REMOVED_HINT if problem == _ABSENT and sources.was_edited() else HINT
                 rank.report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", hint)
         for path in sorted(self.restored):
+            # It may be a flag like `self.hooks_registered`, which is no longer true of the new process.
             if self._markers.is_unsure(path):
                 message = f"{path} was restored, so the script skips work that may have been lost with its process"
                 hint = f"If that work has to be done again after a restart, add --set checkpoint.transient={path}."
                 rank.report_risk(NOT_RESTORED, message, hint)
 
-    # What to restore
+    # Which records to restore, and in what order
+
+    def _restore_all(self, recreated: Collection[str], *, final: bool) -> None:
+        """Restore each record, or note in `left` or `problems` why not.
+
+        One missing object affects its whole owner. Say that `self.writer` could not be saved, and the restart lacks it.
+        Restoring `self.has_writer = True` would keep the script from creating it. So the plain values of such an owner,
+        like its flags and counters, start over too.
+        """
+        missing_by_owner = self._find_missing_objects(recreated)
+        causes_of_start_over: set[str] = set()
+        for path in sorted(self._records, key=self._restore_order):
+            owner_path = split_path(path)[0]
+            record = self._records[path]
+            if path in self.restored:
+                continue  # along with the object that holds it
+            if reason := self._reason_to_leave(path):
+                self.left[path] = reason
+                continue
+            if self._is_covered_by_state_dict(path):
+                continue
+
+            if owner_path in missing_by_owner and is_plain(record):
+                causes_of_start_over.add(missing_by_owner[owner_path])
+                self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
+                continue
+
+            try:
+                self._restore(path, final=final)
+            except Exception as error:  # also from a load_state_dict() of the script
+                self.problems[path] = message_of(error) or type(error).__name__
+                if has_objects(record):  # now these objects are missing too
+                    missing_by_owner.setdefault(owner_path, path)
+
+        for path in causes_of_start_over:
+            reason = self.problems.get(path, "it cannot be saved")
+            self.problems[path] = f"{reason}, so the plain values of its owner start over too"
+
+    def _find_missing_objects(self, recreated: Collection[str]) -> dict[str, str]:
+        """Return an object that each owner will lack after the restore, as in {"callback": "callback.writer"}."""
+        missing_by_owner: dict[str, str] = {}
+        for path in [path for path in self._records if self._is_missing(path, recreated)]:
+            if reason := self._reason_to_leave(path):
+                self.left[path] = reason
+            elif not self._is_covered_by_state_dict(path):
+                missing_by_owner[split_path(path)[0]] = path
+        return missing_by_owner
 
     def _follow_aliases(self, aliases: Mapping[str, str]) -> None:
         """Rename the records of an owner that is now listed under another path, after an edit or an upgrade of zrun.
@@ -189,15 +197,14 @@ class Restoration:
             return 2
         return 0 if has_objects(self._records[path]) else 1
 
-    def _is_missing(self, path: str, set_up: Collection[str]) -> bool:
-        """Whether the value was not saved, and this process has not made it again.
-
-        A history that was too long to save does not count, because it only begins again.
-        """
+    def _is_missing(self, path: str, recreated: Collection[str]) -> bool:
+        """Whether the value was not saved, and this process has not made it again."""
         record = self._records[path]
-        # The record's own "set_up" says that the set-up creates this object, so that a restart has it too.
-        if "omitted" not in record or path in set_up or record.get("set_up"):
+        if "omitted" not in record or path in recreated:
             return False
+        if record.get("set_up"):
+            return False  # the script's set-up creates this object, so every restart has it
+        # A history that was too long to save, such as a list of losses, merely begins again.
         return not record["omitted"].endswith(TOO_LONG)
 
     def _reason_to_leave(self, path: str) -> str | None:
@@ -207,7 +214,7 @@ class Restoration:
         if self._finder.is_exempt(path, owner):
             return "it is exempt"
         if owner is None or owner_path in self.built or "omitted" in self._records[path]:
-            return None
+            return None  # the reasons below need a saved value, and an owner that the script has made
         if self._was_removed(path, owner):
             return _REMOVED
         # A flag such as `self.hooks_registered` must start over, because the new process does not have the hooks.
@@ -216,7 +223,10 @@ class Restoration:
         return None
 
     def _is_covered_by_state_dict(self, path: str) -> bool:
-        """Whether an omitted value is no loss, because a stock callback saves it, as Lightning's SWA its scheduler."""
+        """Whether an omitted value is no loss, because one of the framework's own callbacks has it in its state_dict().
+
+        An example is the scheduler of Lightning's StochasticWeightAveraging.
+        """
         owner_path, key = split_path(path)
         owner = self._owners.get(owner_path)
         if owner is None or owner_path in self.built or "omitted" not in self._records[path]:
@@ -226,6 +236,7 @@ class Restoration:
     def _was_removed(self, path: str, owner: Any) -> bool:
         """Whether the earlier set-up created this attribute, and the edited script neither has nor mentions it."""
         key = split_path(path)[1]
+        # Only the values that the set-up has made are saved with an outline.
         was_set_up = "outline" in self._records[path] and key != SELF
         is_mentioned = key in self._finder.names(owner).script or key in self._finder.names(owner).inherited
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
@@ -236,7 +247,7 @@ class Restoration:
         record = self._records.get(f"{name}.{key}")
         return record is not None and "omitted" not in record and not is_clock(record.get("tensors"))
 
-    # Restoring
+    # Restoring one record
 
     def _restore(self, path: str, *, final: bool) -> None:
         owner_path, key = split_path(path)
@@ -291,7 +302,9 @@ class Restoration:
         for name, tensor in saved.items():
             tensors[name].detach().copy_(tensor)
 
-    def _fill(self, name: str, built: Any, keys: list[str]) -> None:
+    # Rebuilding an object that training had created, such as a meter from the first step
+
+    def _fill_built_object(self, name: str, built: Any, keys: list[str]) -> None:
         """Restore the attributes `keys` of an object that the Unpacker has just built. Exempt ones become None."""
         self._add_new_attributes(built, keys)
         self.built.add(name)

@@ -114,6 +114,7 @@ class Loader:
         self._rank_and_world: tuple[int, int] | None = None
         """(rank, world size). None until `attach`."""
         self._ordinal_done = 0
+        """The position: the number of the last batch that was yielded."""
         self._ended_epochs: list[list[int]] = []
         """For a stream, [global batches, samples] of each completed epoch."""
         self._quarantined: frozenset[str] = frozenset()
@@ -192,7 +193,13 @@ class Loader:
             self._plans = None
 
     def _read_by_index(self, options: dict[str, Any]) -> Iterator[Share]:
-        # DataLoader takes plans from `plans` ahead of time. `arrived` returns the plan of the batch that it has loaded.
+        """Load this rank's share of each batch through torch's DataLoader.
+
+        1. Its batch sampler, `plans`, calls `plan` for each batch. With prefetching, that is ahead of the training.
+        2. A plan has a list of *keys* for each micro-batch. A sample's key is (epoch, index, number for its seed).
+        3. SeededDataset seeds and loads the sample of each key, and collates each micro-batch.
+        4. When DataLoader yields the result, `plans.arrived()` returns the plan that belongs to it.
+        """
         self._plans = plans = Plans(self.plan, self._ordinal_done)
         dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
         batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
@@ -207,10 +214,10 @@ class Loader:
                 }
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
             share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
-            # The plan has a list of keys for each micro-batch, and a sample's key is (epoch, index, seed number).
             yield replace(share, indices=[index for keys in plan.keys for _, index, _ in keys])
 
     def _read_stream(self, rank_and_world: tuple[int, int], options: dict[str, Any]) -> Iterator[Share]:
+        """Read a stream. DistributedStream forms the batches, perhaps in a worker, so each brings its position."""
         config = StreamConfig(
             seed=self.seed,
             global_batch=self.global_batch,
@@ -304,19 +311,22 @@ class Loader:
     def _build_index(self) -> BatchIndex:
         # `order` supplies each epoch's order of indices. Without it, BatchIndex derives the order from the facts.
         order: Epochs | None = None
+        shards: list[int] = []
         if self._kind == "sampler":
             order = samplers.epochs_of(self._sampler, len(self.dataset), self.seed)
             self._sampler_progress.materialized_order = order if isinstance(order, samplers.MaterializedOrder) else None
-        elif self._kind == "samples" and self.shuffle and len(self.dataset):
-            order = CachedShuffle(len(self.dataset), self.seed)
-
-        if order is not None:
             samples = order.size
+        elif self._kind == "shards":
+            samples = len(self.dataset)
+            shards = self.dataset.lengths
         elif self._kind == "stream":
-            samples = 0
+            samples = 0  # an epoch's length is known only once it has ended
+        elif self.shuffle and len(self.dataset):
+            order = CachedShuffle(len(self.dataset), self.seed)
+            samples = order.size
         else:
             samples = len(self.dataset)
-        shards = self.dataset.lengths if self._kind == "shards" else []
+
         facts = DataFacts(
             kind=self._kind,
             fingerprint=self.fingerprint(),

@@ -80,6 +80,10 @@ class _LookAhead:
 class IndexedPass:
     """One pass over a map-style dataset. It filters the sampler's indices, so skipped samples are not loaded.
 
+    The first `read` sets up this chain, through which the DataLoader pulls the indices of each batch:
+
+        the sampler -> _draw_remaining (skips) -> _feed_indices (seeds) -> the DataLoader -> read
+
     The script may pass a *wrapper* around its DataLoader, such as a prefetcher. That may read ahead, also in a thread,
     but must yield one batch for each that it reads.
     """
@@ -91,13 +95,15 @@ class IndexedPass:
         self._sampler = getattr(self._dataloader, sampler_attribute(self._dataloader))
         self._batches: Iterator[Any] | None = None
         self._look_ahead = _LookAhead()
+        self._training_thread = threading.get_ident()
+
+        # These matter only with a wrapper.
         self._wrapper_name = type(loader).__name__ if len(layers(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._undelivered: deque[int] = deque()
         """The positions of the batches that the DataLoader has begun to read, and the wrapper has yet to receive."""
         self._is_feeding = False
         """The loader has begun to take its indices from `_feed_indices`."""
-        self._training_thread = threading.get_ident()
 
     @property
     def current(self) -> Any:
@@ -107,25 +113,25 @@ class IndexedPass:
     def read(self) -> Any:
         """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
         self._look_ahead.begin_read()
-        delivery_hook = None
-        if self._wrapper_name:
-            # Hook torch's iterator during this read, to see each batch that the wrapper takes from it.
-            # `require` raises UsageError if the user has disabled that hook.
-            delivery_hook = require("session-loader")
-            delivery_hook.around("_BaseDataLoaderIter.__next__", self._seed_for_wrapper)
+        if not self._wrapper_name:
+            batch = self._start_and_read() if self._batches is None else next(self._batches, END)
+            if batch is END and self._look_ahead.upcoming is not None:
+                raise RuntimeError("the dataset or collate_fn raised StopIteration")
+            self._look_ahead.end_read()
+            return batch
+
+        # With a wrapper, hook torch's iterator during this read, to see each batch that the wrapper takes from it.
+        delivery_hook = require("session-loader")  # raises UsageError if the user has disabled that hook
+        delivery_hook.around("_BaseDataLoaderIter.__next__", self._seed_for_wrapper)
         try:
             batch = self._start_and_read() if self._batches is None else next(self._batches, END)
         finally:
-            if delivery_hook is not None:
-                delivery_hook.remove()
+            delivery_hook.remove()
 
-        if self._wrapper_name and not self._is_feeding:
+        if not self._is_feeding:
             raise UsageError(f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
         if batch is END and self._look_ahead.upcoming is not None:
-            if self._wrapper_name:
-                raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
-            raise RuntimeError("the dataset or collate_fn raised StopIteration")
-
+            raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
         self._look_ahead.end_read()
         return batch
 
@@ -175,6 +181,7 @@ class IndexedPass:
                 # `own` also seeds the generators that belong to the worker's dataset and collate_fn.
                 yield SeededRequest(indices, self._plan.seed(position), own=True)
             else:
+                # Without workers, the DataLoader loads the batch in this thread, as soon as it has the indices.
                 if self._is_training_thread():
                     seed_sample(self._plan.seed(position), seeders)
                 yield indices

@@ -37,54 +37,57 @@ class StateOffer:
         """Why the accepted state is preferred to the framework's checkpoint."""
         self._match = TrainingMatch.BEGINS
         """How this training relates to the one whose state zrun has saved."""
-        self._run_state: Mapping[str, Any] = {}
+        self._newest_values: Mapping[str, Any] = {}
         """The newest state's "training" (an id), "attempt" and "step". Empty if there is no state."""
 
         self._context = context
         self._sequence = sequence
         """Has the `newest` saved state. Its `open()` returns the connection among the ranks."""
         self._framework_checkpoints = checkpoints
+        """Knows this training's `id`, and the checkpoints that Trainer or Lightning has written for it."""
 
     def compare_trainings(self) -> tuple[str, TrainingMatch | None]:
         """Return this training's id, and its relation to the saved one, or None if rank 0 cannot tell. Collective."""
         sequence = self._sequence
         is_leader = self._context.rank == 0
         ranks = sequence.open()
-        self._run_state = sequence.newest.run_state if sequence.newest is not None else {}
-        saved_training_id = self._run_state.get("training")
+        self._newest_values = sequence.newest.run_state if sequence.newest is not None else {}
+        saved_training_id = self._newest_values.get("training")
 
-        # `zrun resume --step` goes back to an older state, so the framework's checkpoints must not be chosen.
-        if (
-            is_leader
-            and saved_training_id == self._framework_checkpoints.id
-            and sequence.settings.rollback_step is not None
-        ):
-            self._framework_checkpoints.roll_back()
-
-        match = self._framework_checkpoints.match(saved_training_id) if is_leader else None
+        # Only rank 0 has the record of earlier attempts' trainings, so it decides for all.
+        match = self._match_on_rank_zero(saved_training_id) if is_leader else None
         training_id, match = ranks.broadcast_from_rank_zero([self._framework_checkpoints.id, match])
         if match is None:
             return training_id, None
         self._match = TrainingMatch(match)
         return training_id, self._match
 
+    def _match_on_rank_zero(self, saved_training_id: str | None) -> TrainingMatch | None:
+        checkpoints = self._framework_checkpoints
+        is_same_training = saved_training_id == checkpoints.id
+        # `zrun resume --step` goes back to an older state, so the framework's checkpoints must not be chosen.
+        if is_same_training and self._sequence.settings.rollback_step is not None:
+            checkpoints.roll_back()
+        return checkpoints.match(saved_training_id)
+
     def make(self, training_id: str) -> Candidate | None:
         """Return the newest state if this training continues it."""
-        run_state = self._run_state
-        is_same_training = run_state.get("training") == training_id
+        newest = self._newest_values
+        is_same_training = newest.get("training") == training_id
         if is_same_training and self._match is TrainingMatch.CONTINUES:
-            self.step = run_state["step"]
-            return Candidate(_STATE, run_state["step"], Origin.STATE, run_state["attempt"])
+            self.step = newest["step"]
+            return Candidate(_STATE, newest["step"], Origin.STATE, newest["attempt"])
 
         is_leader = self._context.rank == 0
         if is_leader and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
             self._context.report_risk(
                 NOT_RESUMED,
-                f"a restart began a training that does not match the one that zrun saved at step {run_state['step']}",
+                f"a restart began a training that does not match the one that zrun saved at step {newest['step']}",
                 "Keep the model and the learning rate the same in every attempt, and give each training of a script "
                 "its own output directory.",
             )
-        elif is_leader and is_same_training:  # the script asks for another starting point
+        elif is_leader and is_same_training:
+            # The script asks for another starting point, so a later restart must not return to the saved state.
             reject_earlier_states()
         return None
 
@@ -109,9 +112,7 @@ class StateOffer:
         """Report a training that begins at step 0, although zrun had saved more of it."""
         context = self._context
         starts_over = is_saving and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
-        # An earlier attempt has committed a checkpoint, rejected a state, or deleted the cache. `rejected_before` is
-        # the first attempt whose states are still valid.
-        had_state = context.settings.committed or rejected_before() > 1 or self._sequence.cache.was_deleted
+        had_state = self._had_state()
         if starts_over and had_state:
             context.report_risk(
                 NOT_RESUMED,
@@ -120,3 +121,12 @@ class StateOffer:
                 "Check that checkpoint.dir is mounted, and see the warnings of the previous attempt. zrun deletes its "
                 "checkpoint when the job succeeds or the disk is full; to keep it, set checkpoint.keep.last=1.",
             )
+
+    def _had_state(self) -> bool:
+        """Whether zrun has saved a state earlier in this job, even if none is left."""
+        if self._context.settings.committed:  # an earlier attempt has completed a checkpoint
+            return True
+        first_valid_attempt = rejected_before()
+        if first_valid_attempt > 1:  # the states of the attempts before it were rejected
+            return True
+        return self._sequence.cache.was_deleted  # zrun has deleted its own checkpoints

@@ -1,5 +1,7 @@
 """Runs a Session: restores its state, reads and seeds each step, and has it saved.
 
+The script's lines lead to these methods of Loop:
+
     with Session(...) as run:        enter
         for batch in run.steps():    start, once, which restores; then begin_step for each batch
             ...                      afterwards complete_step, and Training.end_step, which saves or stops
@@ -123,23 +125,16 @@ class Loop:
         strategy = strategy_of(components.model, components.optimizer)  # the name of the parallelism
         if context.first_steps is not None:
             context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
-        replica = components.find_replica(context, self.rank, self._world_size)
-        # Seeds follow the data-parallel rank, so the ranks that hold parts of one replica get the same ones.
-        self._rng.rank = replica.rank
-        self._data.replica = replica.rank
 
-        # With this flag, zrun ignores the reads of other DataLoaders. An epoch loop leaves it off, because such reads
-        # show progress between its epochs, as in a validation.
-        context.has_loader = isinstance(components.feeder.source, Loader) and epochs is None
-        self.feeder = components.feeder
         # The fingerprint has the settings that a resume compares with those of the saved state.
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
-        fingerprint |= self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epochs is not None)
+        fingerprint |= self._attach_data(epoch_loop=epochs is not None)
 
         planned_steps = total
         if epochs is not None:
             fingerprint["total_epochs"] = epochs
             planned_steps = epochs * self.feeder.length if self.feeder.length else None
+        # A script that runs without zrun has no heartbeat.
         if context.heartbeat is not None and planned_steps is not None:
             context.heartbeat.set_total(planned_steps)
 
@@ -148,6 +143,21 @@ class Loop:
         # After a resume with another global batch size, the same data takes more or fewer steps.
         if context.heartbeat is not None and planned_steps is not None:
             context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
+
+    def _attach_data(self, *, epoch_loop: bool) -> dict[str, Any]:
+        """Tell the feeder which part of the data this rank reads. Return the data's part of the fingerprint."""
+        context = self.context
+        components = self.components
+        # Data and seeds follow the data-parallel rank, so the ranks that hold parts of one replica get the same ones.
+        replica = components.find_replica(context, self.rank, self._world_size)
+        self._rng.rank = replica.rank
+        self._data.replica = replica.rank
+
+        # With this flag, zrun ignores the reads of other DataLoaders. An epoch loop leaves it off, because such reads
+        # show progress between its epochs, as in a validation.
+        context.has_loader = isinstance(components.feeder.source, Loader) and not epoch_loop
+        self.feeder = components.feeder
+        return self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epoch_loop)
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
         """Restore the newest state, if any, and move the step, `run.state` and the data to it."""
@@ -159,9 +169,8 @@ class Loop:
         # The optimizers' settings as the script has built them, before the restore overwrites them.
         built_settings = of_groups(self.train_state.param_groups())
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
-        optimizer_settings.check(
-            context, built_settings, of_groups(self.train_state.param_groups()) if restored else None
-        )
+        restored_settings = of_groups(self.train_state.param_groups()) if restored else None
+        optimizer_settings.check(context, built_settings, restored_settings)
 
         if restored is not None:
             self.step = restored.step

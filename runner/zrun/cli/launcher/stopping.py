@@ -73,25 +73,26 @@ class JobStopper:
         return None
 
     def on_signal(self, number: int, *, is_passed: bool, term_stops: bool) -> None:
-        """Preempt the job for any signal other than SIGINT.
-
-        With `is_passed`, a script that zrun does not save for gets this signal instead of SIGTERM. With `term_stops`,
-        a SIGTERM stops the job if Slurm says that it was cancelled.
-        """
-        # If Ctrl-C has asked for a stop already, that must not become a preemption.
+        """Handle a signal other than SIGINT, which normally means a preemption."""
         if not self.interrupts:
             self._requested_by = signal.Signals(number).name
+
+        # Slurm sends SIGTERM for `scancel` too. With `term_stops`, ask it why, so that a cancelled job is stopped.
         if number == signal.SIGTERM and term_stops and slurm_job.request_for_term() == "stop":
             self._request(("stop", {}), "TERM: {}")
-        elif not self.interrupts:
-            request = stop_requests.passing_on(number) if is_passed else ("preempt", {})
-            self._request(request, f"{signal.Signals(number).name}: {{}}")
+            return
+        if self.interrupts:
+            return  # Ctrl-C has asked for a stop already, which must not become a preemption
+
+        # A script that zrun does not save for is ended by SIGTERM, or by this very signal if it `is_passed` on.
+        request = stop_requests.passing_on(number) if is_passed else ("preempt", {})
+        self._request(request, signal.Signals(number).name + ": {}")
 
     def pass_on_warning(self, number: int, task: TaskSignals) -> bool:
         """End the job by giving Slurm's warning signal to the script. Return False if it has no handler for that."""
         if warning_request := task.request_for(number):
             self._requested_by = signal.Signals(number).name
-            self._request(warning_request, f"{self._requested_by}: {{}}")
+            self._request(warning_request, self._requested_by + ": {}")
             return True
         if notice := task.describe_unhandled(number):
             self._display.message(notice)
@@ -99,8 +100,6 @@ class JobStopper:
 
     def _request(self, request: stop_requests.Request, message: str) -> None:
         """Send the request for a signal, and print `message` with what will happen in the place of its `{}`.
-
-        A signal is announced once, although it may come twice, or reach a launch below this job too.
 
         A `request` such as `("preempt", {})` is sent at once, because asking Slurm or reading the run directory may be
         slow. If Slurm then says when it will kill the job, the request is sent again with that time.
@@ -114,13 +113,23 @@ class JobStopper:
             request = self.pending_request = (action, body | {"killed_in_s": killed_in_s})
             self.send_pending()
 
-        if not is_repeated and (self._target.folder is None or not running_launch(self._target.folder)):
-            grace_s = self._grace_s(action)
-            # `zrun stop` also ends the command above this launch, whose SIGTERM is then no preemption.
-            if self._target.folder is not None and slurm_record.is_stop_requested(self._target.folder):
-                request = ("stop", request[1])
-            plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
-            self._display.message(message.format(plan))
+        if not is_repeated:  # the same signal may come twice
+            self._announce(request, message)
+
+    def _announce(self, request: stop_requests.Request, message: str) -> None:
+        """Print `message`, with a phrase such as "stopping after a save" in the place of its `{}`."""
+        folder = self._target.folder
+        # The job may be a command that has called torchrun. That launch gets the signal too, and announces it.
+        if folder is not None and running_launch(folder):
+            return
+
+        action, body = request
+        grace_s = self._grace_s(action)
+        # If this job is such a launch, `zrun stop` also ends its command. The resulting SIGTERM is no preemption.
+        if folder is not None and slurm_record.is_stop_requested(folder):
+            request = ("stop", body)
+        plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
+        self._display.message(message.format(plan))
 
     def _grace_s(self, action: str) -> float:
         """The time that the job itself allows for a request. It is unknown without a run directory."""

@@ -15,9 +15,12 @@ def drive_groups(state: NodeState) -> None:
     """Mark the groups that have failed, and forget those that are over."""
     record = state.record
     for group in list(record.groups):
+        # While a later group runs, such as an evaluation's, this one may stand still without hanging.
         group.has_successor = any(other.number > group.number and other.ended_at is None for other in record.groups)
-        if group.is_complete and not group.has_failed:
+        if group.is_complete and not group.has_failed:  # complete: all its ranks have joined
             group.has_failed = _has_failed(state, group)
+
+        # A group expires when the script has gone on to other work.
         has_expired = state.doing in ACTIVE_STATES and group.has_expired(state.now)
         if has_expired:
             record.groups.remove(group)
@@ -26,31 +29,44 @@ def drive_groups(state: NodeState) -> None:
 
 
 def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
-    """Whether the attempt fails because of the group's ranks, so that their failures replace the script's.
-
-    The group fails by itself if a rank was killed during training, or if the others are stuck waiting for a failed one.
-    Otherwise the script may still handle the problem, so the group fails only once the script has, and:
-
-    - the script is itself a member, and the group has casualties or is still running; or
-    - zrun has ended the script, and the group's ranks with it; or
-    - the script has raised or exited after a casualty, as when mp.spawn passes a child's error on.
-    """
+    """Whether the attempt fails because of the group's ranks, so that their failures replace the script's."""
     if state.doing in (Doing.IDLE, Doing.FINISHED):
         return False
-    if not state.observing and (any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)):
-        return True
+    return _fails_by_itself(state, group) or _explains_script_failure(state, group)
 
-    # The node reports the ranks of only one group, `record.spawned`. No other can take the blame for the script.
-    script_failure = failure_of(group.script, state.node, job_failing=False, why="")
-    if script_failure is None or group is not state.record.spawned:
+
+def _fails_by_itself(state: NodeState, group: SpawnedGroup) -> bool:
+    """Whether a rank was killed during training, or the others are stuck waiting for a failed one.
+
+    Any other problem is left to the script, which may expect and handle it. Under `--observe`, these two are as well.
+    """
+    if state.observing:
         return False
+    return any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)
+
+
+def _explains_script_failure(state: NodeState, group: SpawnedGroup) -> bool:
+    """Whether the script has failed, and the cause is to be sought among the group's ranks."""
+    script_failure = failure_of(group.script, state.node, job_failing=False, why="")
+    if script_failure is None:
+        return False
+    if group is not state.record.spawned:
+        return False  # the node reports the ranks of only that group, so no other can take the blame
+
+    # The script is the group's rank 0, and has failed after another rank, or while the group was still running.
     if group.includes_script and (group.casualties or group.active):
         return True
+    # zrun has ended the script, as after a hang. The group is involved if zrun has signalled one of its ranks too.
     if script_failure.kind is FailureKind.ENDED_BY_US:
         return any(child.signalled_unix is not None for child in group.children)
-    # An error with a code is zrun's own conclusion from the workers' errors, such as a refused resume.
-    is_consequence = script_failure.signal is None and not (group.script.error_report or {}).get("code")
-    return is_consequence and bool(group.casualties)
+    # A signal has killed the script, which no error of a rank explains.
+    if script_failure.signal is not None:
+        return False
+    # An error with a code is zrun's own conclusion from the ranks' errors, such as a refused resume, and so it stands.
+    if (group.script.error_report or {}).get("code"):
+        return False
+    # The script has raised or exited, as when mp.spawn passes a child's error on.
+    return bool(group.casualties)
 
 
 def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
