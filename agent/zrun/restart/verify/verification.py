@@ -146,7 +146,7 @@ class Verifier:
             # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
             # A resume that is still pending had no step left to train. The script may go on to use its weights, so
-            # report them now. `by_zrun=False` makes a difference a warning, where it would otherwise end the job.
+            # report them now. `by_zrun=False` reports a difference as a risk, instead of failing the resume.
             if resume is not None and loaded is not None:
                 self._checkpoint_check.report_weights(replace(resume, by_zrun=False), loaded)
 

@@ -309,7 +309,7 @@ class Loader:
         return self._cached_index
 
     def _build_index(self) -> BatchIndex:
-        # `order` supplies each epoch's order of indices. Without it, BatchIndex derives the order from the facts.
+        # `order` supplies each epoch's order of indices. Without it, BatchIndex computes that from `facts` below.
         order: Epochs | None = None
         shards: list[int] = []
         if self._kind == "sampler":

@@ -246,6 +246,7 @@ class Loop:
             rng.seed_step(context.settings.seed, self._rng.rank, step)
         if context.device_steps is not None:
             context.device_steps.begin_step(step)
+            # After a GPU error, a retry synchronizes the suspect steps, to find the batch that causes it.
             if context.device_steps.locates_errors(step):
                 self._data.announce_synchronized(step)
         self.in_step = True

@@ -74,7 +74,7 @@ def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
     failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.casualties]
     # A death by signal sorts before any exception, because the peers' exceptions usually follow from it.
     first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
-    # If the script has ended some ranks itself, the others' errors about a lost peer are to be expected.
+    # If the script has ended some ranks itself, the others' errors about a lost peer (ECHO) are to be expected.
     if first is None or (group.signals.ending and weigh(first) is Weight.ECHO):
         return
     outcome = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
