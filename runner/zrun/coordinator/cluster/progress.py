@@ -6,23 +6,29 @@ node's report would be too slow for a large job. So `Cluster.beat` only notes th
 `job.journaled` sums up the events that the job's state machine has received, so that none is emitted twice.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from zrun.coordinator.cluster.isolation import JobErrorGuard
+from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.attempt_progress import VERIFY_EVERY_S
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import ProgressVerified
 
-if TYPE_CHECKING:
-    from zrun.coordinator.cluster.cluster import Cluster
-
 
 class ProgressChecks:
     """Remembers which jobs have new heartbeats, until the next `check` turns those into events."""
 
-    def __init__(self, cluster: "Cluster") -> None:
+    def __init__(
+        self,
+        cluster: ClusterState,
+        inspect_node: Callable[[NodeEntry], None],
+        emit: Callable[[str, ProgressVerified], int],
+    ) -> None:
+        """`inspect_node` journals what is new in a node's report, and `emit` journals one event of a job."""
         self._cluster = cluster
+        self._inspect_node = inspect_node
+        self._emit = emit
         self.heartbeat_sender_by_job: dict[str, NodeEntry] = {}
         """Job -> a node that has sent a heartbeat for it since the last `check`."""
         self._progress_errors = JobErrorGuard(cluster.log, "progress check failed")
