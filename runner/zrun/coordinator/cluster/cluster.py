@@ -64,10 +64,6 @@ class Cluster(ClusterState):
         """Receives each agent's answer to a request for diagnostics. api/diagnostics.py sets it."""
         self.node_checks = NodeChecks(self)
 
-        self._progress = ProgressChecks(self)
-        self.check_progress = self._progress.check
-        self.record_progress = self._progress.record
-
         dispatcher = Dispatcher(self)
         self.send_order = dispatcher.send_order
         self.acknowledge = dispatcher.acknowledge
@@ -78,6 +74,10 @@ class Cluster(ClusterState):
         self.committed = self.pipeline.committed
         self.until_committed = self.pipeline.until_committed
         self.journal_trouble = self.pipeline.journal_trouble
+
+        self._progress = ProgressChecks(self, self._inspect_node, self.emit)
+        self.check_progress = self._progress.check
+        self.record_progress = self._progress.record
 
     # --- node reports
 
@@ -164,6 +164,10 @@ class Cluster(ClusterState):
             self.acknowledge(link.node)
 
     # --- events
+
+    def _inspect_node(self, node_entry: NodeEntry) -> None:
+        self.emit_node_events(node_entry)
+        self.schedule()
 
     def emit_node_events(self, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies, for every job associated with the node."""

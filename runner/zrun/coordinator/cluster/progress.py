@@ -41,8 +41,7 @@ class ProgressChecks:
             with self._progress_errors.job(name):
                 node_entry = self._node_to_inspect(name, sender)
                 if node_entry is not None and self._has_current_report(node_entry):
-                    self._cluster.emit_node_events(node_entry)
-                    self._cluster.schedule()
+                    self._inspect_node(node_entry)
                 elif name in self._cluster.jobs:
                     # There is nothing to journal, but the dashboard's streams should show the new heartbeats.
                     self._cluster.changed(name)
@@ -83,7 +82,7 @@ class ProgressChecks:
         step = self._cluster.table.completed(job.id, attempt.number, attempt.nodes)
         # `verified` is the attempt and step of the newest journaled progress.
         if step and job.journaled.verified < (attempt.number, step):
-            self._cluster.emit(job.id, ProgressVerified(attempt.number, step))
+            self._emit(job.id, ProgressVerified(attempt.number, step))
 
 
 def _node_with_unexplained_failure(job: JobRecord, attempt_number: int) -> str | None:
