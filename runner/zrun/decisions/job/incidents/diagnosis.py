@@ -1,7 +1,7 @@
 """Gives an incident its *verdict*, which names the root cause, and its one-line headline.
 
 `confirm_incident` forms the first verdict when the attempt fails, and `update_verdict` forms it again whenever evidence
-arrives. Both ask root_cause/verdict.py, and refine its answer with what the job knows.
+arrives. Both ask root_cause/choice.py, and refine its answer with what the job knows.
 
 The evidence is the ranks' `failures`, the `lost_nodes`, the hang detector's report (`suspected`), and the *roll call*
 (`roll`), which says where each rank was in its collectives.
