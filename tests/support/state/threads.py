@@ -43,6 +43,7 @@ class Threads:
                 warn=folder.warned.append,
             )
             made._consensus = made._saver.back = made._replicas.consensus = self.consensus(rank, len(self.values))
+            made._newest._consensus = made._consensus
             try:
                 results[rank] = act(rank, made)
             except CheckpointError as error:
