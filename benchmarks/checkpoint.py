@@ -127,7 +127,7 @@ def rank(folder: Path, mib: int, times: int) -> None:
     for step in range(times + 1):
         copied = timed(lambda: [target.copy_(source) for target, source in zip(targets, sources, strict=True)])
         blocked = timed(lambda step=step: made.request(parts, Progress(step=step), {}))  # type: ignore[misc]
-        made.settle()
+        made.wait_for_result()
         remove(folder / "whole" / f"step-{step - 1:06d}")
         if step:
             found["memcpy"].append(copied)

@@ -142,7 +142,7 @@ class ZrunJob:
         self.send(e.Submitted(self.job.job, spec_to_dict(self.spec), "/run", policy=CURRENT_POLICY))
         self.fleet.advance(self.now)
         self.report_idle(self.fleet.names)
-        while self.now < until and not self.job.over:
+        while self.now < until and not self.job.has_ended:
             if self.job.stage in TRAINING:
                 self.run_attempt(until)
             elif incident := incident_under_check(self.job):
@@ -179,7 +179,7 @@ class ZrunJob:
                 self.send(e.NodeSilent(name, self.job.nodes[name].boot))
 
     def run_attempt(self, until):
-        attempt, seconds = self.job.current, self.seconds
+        attempt, seconds = self.job.latest_attempt, self.seconds
         self.spares_checked_at = max(self.spares_checked_at, self.now + node_check.ROUNDS * self.round_s)
         ready = self.now + seconds["restart"] + (0 if attempt.warm else seconds["imports"])
         while (
@@ -218,7 +218,7 @@ class ZrunJob:
         self.lost_s["repeated steps"] += trained_s - training.paused_s.total() - kept_s
 
     def fail_attempt(self, hit, ready, trained_s):
-        attempt, seconds, step = self.job.current, self.seconds, self.step + 1
+        attempt, seconds, step = self.job.latest_attempt, self.seconds, self.step + 1
         lease_over = self.now + self.spec.restart.lease_s
         if raising := [name for name, symptom in hit.items() if symptom == "error"]:
             self.wait_until(self.now + seconds["report"])
@@ -273,13 +273,17 @@ class ZrunJob:
                 outcome = CheckOutcome("done" if self.fleet.broken.keys().isdisjoint(pair) else "all-reduce")
                 results.append(node_check.PairResult(pair, (outcome, outcome)))
         verdict = node_check.evaluate(nodes, results)
-        if verdict.faulty:
-            self.send(e.SparesFailed(verdict.faulty))
+        if verdict.faulty_nodes:
+            self.send(e.SparesFailed(verdict.faulty_nodes))
         self.spares_checked_at = self.now + SPARE_CHECK_S + node_check.ROUNDS * self.round_s
 
     def check_nodes(self, incident):
         """Play the agents' answers to the real check, second by second."""
-        nodes, broken, seconds = [*self.job.current.nodes, *self.job.spares], set(self.fleet.broken), self.seconds
+        nodes, broken, seconds = (
+            [*self.job.latest_attempt.nodes, *self.job.spares],
+            set(self.fleet.broken),
+            self.seconds,
+        )
         timeout_s, now, begun = self.spec.watchdog.node_check_s, self.now, {}
         check = running_check.Check(nodes, timeout_s, now, partial(can_replace, self.job))
         while (verdict := check.poll(now)) is None:
@@ -287,13 +291,17 @@ class ZrunJob:
                 reducing_at, works = begun.setdefault(test, now) + seconds["imports"], broken.isdisjoint(test.nodes)
                 ends_at = reducing_at + (seconds["all_reduce"] if works else timeout_s)
                 if test.result is None and now + 1 >= reducing_at:
-                    test.reducing = dict.fromkeys(test.nodes, reducing_at)
+                    test.entered_all_reduce_at = dict.fromkeys(test.nodes, reducing_at)
                     for node in test.nodes if now + 1 >= ends_at else ():
                         test.record(node, CheckOutcome("done" if works else "all-reduce"), ends_at)
             now += 1
         self.wait_until(now)
         self.report_idle(self.fleet.advance(self.now))
-        self.send(e.NodesChecked(incident.number, verdict.summary, verdict.faulty, verdict.links, verdict.set_aside))
+        self.send(
+            e.NodesChecked(
+                incident.number, verdict.summary, verdict.faulty_nodes, verdict.failed_links, verdict.set_aside
+            )
+        )
 
 
 def replay_zrun(fleet, nodes, seconds, total_s):
@@ -305,7 +313,7 @@ def replay_zrun(fleet, nodes, seconds, total_s):
         result.jobs += 1
         result.useful_s += run.step * seconds["step"]
         result.lost_s.update(run.lost_s)
-        result.failed += [run.job.reason] if run.job.over else []
+        result.failed += [run.job.reason] if run.job.has_ended else []
         result.incidents.update(incident.fault.value for incident in run.job.incidents)
     return result
 

@@ -29,7 +29,7 @@ from unittest.mock import patch
 
 import torch
 
-from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, label
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, snapshot_file_name
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.compatibility import Layout
@@ -78,7 +78,7 @@ class State:
             first, rows = rows_of(shape[0], rank, world)
             state = {field: f"optimizer/{name}/{field}" for field in ("step", "exp_avg", "exp_avg_sq")}
             self.values[f"optimizer/{name}"] = {field: {"~tensor": key} for field, key in state.items()}
-            self.shards.append(Shard.whole(state["step"], torch.tensor(1.0)))
+            self.shards.append(Shard.from_whole_tensor(state["step"], torch.tensor(1.0)))
             for key in (name, state["exp_avg"], state["exp_avg_sq"]):
                 local = torch.full((rows, *shape[1:]), float(first))
                 self.shards.append(Shard(key, shape, (first, 0)[: len(shape)], local, Replication.EQUAL))
@@ -132,7 +132,7 @@ class Job:
         self._sent = {background: {} for background in self.recorded}
 
     def paths(self, rank):
-        return tuple(str(self.folder / label(rank, kind)) for kind in SNAPSHOT_SLOTS)
+        return tuple(str(self.folder / snapshot_file_name(rank, kind)) for kind in SNAPSHOT_SLOTS)
 
     def exchange(self, ranks, background, kind, own, combine, select):
         """Stands in for the tree. Rank 0's clock runs only between exchanges and while it merges."""
@@ -170,7 +170,10 @@ class Job:
         """What `rank` sends in place of its model's value, or None if that is the same."""
         match value:
             case {"node": _, "slots": slots}:
-                return value | {"node": rank, "slots": [[rank, label(rank, "slot-a"), *one[2:]] for one in slots]}
+                return value | {
+                    "node": rank,
+                    "slots": [[rank, snapshot_file_name(rank, "slot-a"), *one[2:]] for one in slots],
+                }
             case {"progress": progress}:
                 return {"progress": progress | {"run_state": {"seen": rank}}}
             case [str(name), size, digest, int(), *index] if name.endswith(".safetensors"):
@@ -228,8 +231,8 @@ class Job:
         here.files = {0: {0: paths, self.ordinary: self.paths(self.ordinary)}, self.ordinary: {}}.get(rank, here.files)
         restore(PEER, "peer")
         with measure(SAVE):
-            made.request(state, progress, {}, captured, snapshots.lend(1, bool))
-            made.settle()
+            made.request(state, progress, {}, captured, snapshots.lend_to_checkpoint(1, bool))
+            made.wait_for_result()
         here.files = {}
         restore(DISK, "disk")
 

@@ -60,7 +60,7 @@ def write(place: Path, jobs: int, count: int, live: int) -> None:
         for event in events(name, place / name, count if over else min(count, EVENTS_PER_SAVE - 1), over=over):
             clock.at += 0.001
             cluster.emit(name, event)
-        cluster.committed(cluster.pipeline.last_n)
+        cluster.handle_commit(cluster.pipeline.last_n)
         clock.at += AFTER_END_S
         save_due_states(cluster, journal)
     file_writer.drain(600.0)
@@ -74,9 +74,9 @@ def read(place: Path) -> dict[str, Any]:
     cpu, wall = time.process_time(), time.monotonic()
     rebuild(cluster, journal)
     found = {
-        "events": journal.last_n,
+        "events": journal.last_event_number,
         "jobs": len(cluster.jobs),
-        "live": len(cluster.live),
+        "live": len(cluster.unfinished_jobs),
         "cpu_s": round(time.process_time() - cpu, 2),
         "wall_s": round(time.monotonic() - wall, 2),
     }

@@ -164,9 +164,9 @@ class Attempt:
         measured = self._measure()
         is_slot_lent = self._taken[-2:-1] == [self._writing.step]
         if is_slot_lent:
-            self._cadence.postponed(self.step, measured)
+            self._cadence.schedule_retry(self.step, measured)
         elif self._cadence.allows(self.step, measured, occasion):
-            self._cadence.taken(self.step, measured)
+            self._cadence.schedule_after_snapshot(self.step, measured)
             self._copy()
             self._prepare_next_slot(pins=self._cadence.pinning_pays(measured))
 
@@ -254,7 +254,7 @@ class Attempt:
         self._mirroring = _IDLE
         if step in self.copies.snapshots:
             self.copies.mirrors.append(step)
-            self._pace.synced(step, self.now)
+            self._pace.record_sync(step, self.now)
         else:
             self._pace.failed("the snapshot has been overwritten", self.now)
 

@@ -64,8 +64,8 @@ def one_rank(gigabytes: float, tensors: int) -> str:
             return state
 
         def write(state: Any) -> None:
-            saver.request(parts, state.progress, {}, state, snapshots.lend(state.progress.step, bool))
-            saver.settle()
+            saver.request(parts, state.progress, {}, state, snapshots.lend_to_checkpoint(state.progress.step, bool))
+            saver.wait_for_result()
 
         snapshot_s, state = [timed(lambda step=step: snapshot(step)) for step in (1, 2, 3)][-1]
         save_s, _ = timed(lambda: write(state))

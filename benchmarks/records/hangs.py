@@ -105,13 +105,13 @@ def make_row(rank: int, dump: Dump, *, busy: bool) -> RankRow:
         step=100,
         phase=Phase.STEP,
         batch=None,
-        age_s=STALLED_S,
+        progress_age_s=STALLED_S,
         phase_age_s=STALLED_S,
         step_s=1.0,
-        coll_seq=sum(dump.completed.values()) + len(dump.entries),
+        collectives_entered=sum(dump.completed.values()) + len(dump.entries),
         coll_age_s=STALLED_S,
         coll_op=operation_of(dump.entries[-1]) if dump.entries else "other",
-        cpu=float(computes),
+        cpu_cores_used=float(computes),
         state="R" if computes else "S",
         flags=RowFlag.ALIVE | RowFlag.RECORDER | RowFlag.STEPPING | stalled,
     )
@@ -121,7 +121,7 @@ def judge(dumps: dict[int, Dump], *, passes_sends: bool, busy: bool) -> Suspecte
     rows = {rank: make_row(rank, dump, busy=busy) for rank, dump in dumps.items()}
     nodes = {rank: f"node-{rank // RANKS_PER_NODE}" for rank in rows}
     standings = find_positions(dumps, passes_sends=passes_sends)
-    events = HangDetector(Watchdog(step_s=STEP_LIMIT_S), 1).look(rows, STALLED_S, {}, nodes, 0, None, standings)
+    events = HangDetector(Watchdog(step_s=STEP_LIMIT_S), 1).check_ranks(rows, STALLED_S, {}, nodes, 0, None, standings)
     return next((event for event in events if isinstance(event, Suspected)), None)
 
 

@@ -78,13 +78,13 @@ def make_row(step: int, age_s: float, previous_s: float) -> RankRow:
         step=step,
         phase=Phase.STEP if step > 1 else Phase.FIRST_STEP,
         batch=None,
-        age_s=age_s,
+        progress_age_s=age_s,
         phase_age_s=age_s,
         step_s=previous_s,
-        coll_seq=0,
+        collectives_entered=0,
         coll_age_s=0.0,
         coll_op="none",
-        cpu=0.0,
+        cpu_cores_used=0.0,
         state="S",
         flags=RowFlag.ALIVE | (RowFlag.STEPPING if step > 1 else RowFlag(0)),
     )
@@ -99,7 +99,7 @@ def replay_steps(steps_s: list[float]) -> Iterator[tuple[str, str]]:
     for now in range(1, int(ends[-1])):
         done = bisect_right(ends, now) - 1
         row = make_row(done + 1, now - ends[done], steps_s[done - 1] if done else 0.0)
-        for event in hangs.look({0: row}, now, {}, {0: "node"}, 0):
+        for event in hangs.check_ranks({0: row}, now, {}, {0: "node"}, 0):
             if isinstance(event, Suspected) and not event.cleared:
                 kind = "announced hang" if steps_s[done] >= IDLE_PAUSE_S else "unannounced pause"
                 yield kind, f"step {done + 1} takes {steps_s[done]:.1f} s: {event.because[0]}"
@@ -115,7 +115,9 @@ def replay_steps(steps_s: list[float]) -> Iterator[tuple[str, str]]:
 
 def replay_losses(losses: list[tuple[int, str, float]]) -> list[tuple[str, str]]:
     alarms = []
-    rank = SimpleNamespace(warn=print, trace=None, note=lambda _kind, **note: alarms.append(("bad loss", str(note))))
+    rank = SimpleNamespace(
+        warn=print, drill_tracer=None, note=lambda _kind, **note: alarms.append(("bad loss", str(note)))
+    )
     recorder = MetricRecorder(rank)
     for step, name, value in losses:
         recorder.watch(step, {name: value})

@@ -60,13 +60,13 @@ def make_row(rank: int, step: int, spent: Account) -> RankRow:
         step=step,
         phase=Phase.STEP,
         batch=None,
-        age_s=0.0,
+        progress_age_s=0.0,
         phase_age_s=0.0,
         step_s=spent.total_s,
-        coll_seq=step,
+        collectives_entered=step,
         coll_age_s=0.0,
         coll_op="all_reduce",
-        cpu=1.0,
+        cpu_cores_used=1.0,
         state="R",
         flags=RowFlag.ALIVE | RowFlag.RECORDER | RowFlag.STEPPING,
         wait_share=spent.share(Part.RANKS),
@@ -76,14 +76,14 @@ def make_row(rank: int, step: int, spent: Account) -> RankRow:
 def replay(steps: list[dict[int, Account]], stages: dict[int, list[int]]) -> dict:
     """Return each straggler as it was first reported, and the step, by its name."""
     detector = StragglerDetector()
-    detector.stages = stages
+    detector.pipeline_stages = stages
     nodes = {rank: f"n{rank // RANKS_PER_NODE}" for rank in steps[0]}
     totals = {rank: make_account(0.0, 0.0)._replace(steps=0) for rank in nodes}
     found = {}
     for step, spent in enumerate(islice(cycle(steps), STEPS), 1):
         totals = {rank: sum_accounts([totals[rank], spent[rank]]) for rank in nodes}
         rows = {rank: make_row(rank, step, spent[rank]) for rank in nodes}
-        for slow in detector.look(rows, nodes, accounts=totals.copy):
+        for slow in detector.update_stragglers(rows, nodes, accounts=totals.copy):
             found.setdefault(slow.who, (step, slow))
     return found
 

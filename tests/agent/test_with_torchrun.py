@@ -38,7 +38,10 @@ def test_a_rank_killed_under_torchrun_is_named_and_the_next_attempt_finishes(
             running = await fake.until(
                 lambda r: (
                     r.doing == Doing.RUNNING
-                    and all(RowFlag.IN_COLLECTIVE in row.flags or row.coll_seq > 50 for row in unpack_rows(r.rows))
+                    and all(
+                        RowFlag.IN_COLLECTIVE in row.flags or row.collectives_entered > 50
+                        for row in unpack_rows(r.rows)
+                    )
                 ),
                 90.0,
             )

@@ -33,7 +33,7 @@ def kill(*_):
     from zrun.watch.rank.context import current_rank
 
     rank = current_rank()
-    if rank.heartbeat.completed() >= int(os.environ["KILL_AT"]):
+    if rank.heartbeat.completed_step() >= int(os.environ["KILL_AT"]):
         rank.part(StateSequence).saver.checkpoints.finish()  # a step takes less time than a save
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -575,7 +575,7 @@ def test_it_continues_with_a_risk_instead_of_starting_over_with(make_loop, name)
     job = make_loop(text)
     assert job.attempt(KILLED).risks == []
     last = job.attempt()
-    assert (last.code, last.resumed_at, last.heartbeat().read().completed) == (0, SAVED, 40), last.story()
+    assert (last.code, last.resumed_at, last.heartbeat().read().completed_step) == (0, SAVED, 40), last.story()
     (risk,) = last.risks
     assert risk.startswith(named)
     assert "agree" not in last.err()

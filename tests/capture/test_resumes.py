@@ -49,7 +49,7 @@ def test_other_random_numbers_end_a_strict_job_which_can_then_go_on_without_that
     job.change(strict=True)
     job.attempt(KILLED)
     second = job.attempt()
-    assert (second.code, second.heartbeat().read().completed) == (1, SAVED + 1)
+    assert (second.code, second.heartbeat().read().completed_step) == (1, SAVED + 1)
     job.change(strict=False)
     last = job.attempt()
     assert (last.code, last.resumed_at) == (0, SAVED), last.story()
@@ -387,7 +387,7 @@ def stop(job, step, *, number=0):
         attempt.heartbeat(rank).write_order(StopKind.STOP, 1, step, 1, time.time() + 120, signal=number)
     (job.work / "waiting").unlink()
     assert attempt.ranks_started.wait() == 0, attempt.story()
-    return [note["step"] for note in attempt.notes("stopped-at")], attempt.heartbeat().read().completed
+    return [note["step"] for note in attempt.notes("stopped-at")], attempt.heartbeat().read().completed_step
 
 
 def waits_in(step):

@@ -75,7 +75,7 @@ def make_run(tmp_path: Path) -> Callable[..., RunFolder]:
                 "incidents": [],
                 **verdict,
             }
-            folder.verdict.write_text(json.dumps(value))
+            folder.verdict_file.write_text(json.dumps(value))
         registry.register(job, name, folder.root)
         return folder
 
@@ -146,7 +146,7 @@ class FakeCoordinator:
         self._server.daemon_threads = True
         self._port = self._server.server_port
         threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
-        self.folder.coordinator.write_text(json.dumps({"address": self.address, "pid": os.getpid()}))
+        self.folder.coordinator_address_file.write_text(json.dumps({"address": self.address, "pid": os.getpid()}))
 
     @property
     def address(self) -> str:
@@ -160,7 +160,7 @@ class FakeCoordinator:
 
     def finish(self, state: str, **more: Any) -> None:
         verdict = {**self.status, "state": state, "reason": "all done", **more}
-        self.folder.verdict.write_text(json.dumps(verdict))
+        self.folder.verdict_file.write_text(json.dumps(verdict))
         self.status = verdict
 
 

@@ -18,15 +18,15 @@ MakeRun = Callable[..., RunFolder]
 
 def test_a_run_is_found_again_newest_first_and_once(make_run: MakeRun) -> None:
     first, second = make_run("gpt2-0000aa"), make_run("gpt2-0000bb")
-    assert [e.job for e in registry.known()] == [second.job, first.job]
+    assert [e.job for e in registry.list_runs()] == [second.job, first.job]
     registry.register(first.job, "gpt2", first.root)
-    assert [e.job for e in registry.known()] == [first.job, second.job]
+    assert [e.job for e in registry.list_runs()] == [first.job, second.job]
 
 
 def test_a_run_whose_folder_is_gone_is_not_shown(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa")
     folder.root.rename(folder.root.with_name("elsewhere"))
-    assert registry.known() == []
+    assert registry.list_runs() == []
 
 
 def test_a_broken_line_hides_no_other(make_run: MakeRun) -> None:
@@ -34,7 +34,7 @@ def test_a_broken_line_hides_no_other(make_run: MakeRun) -> None:
     with registry.registry_path().open("a") as file:
         file.write('{"job": "half\n[1]\nnull\n')
     make_run("gpt2-0000bb")
-    assert [e.job for e in registry.known()] == ["gpt2-0000bb", "gpt2-0000aa"]
+    assert [e.job for e in registry.list_runs()] == ["gpt2-0000bb", "gpt2-0000aa"]
 
 
 def test_the_registry_is_private(make_run: MakeRun) -> None:
@@ -64,7 +64,7 @@ def test_lines_written_at_the_same_time_all_arrive_and_a_long_file_is_compacted(
         thread.start()
     for thread in threads:
         thread.join()
-    assert {e.job for e in registry.known()} == {folder.job for folder in folders}
+    assert {e.job for e in registry.list_runs()} == {folder.job for folder in folders}
     assert len(registry.registry_path().read_text().splitlines()) < 80
 
 
@@ -101,7 +101,7 @@ def test_a_finished_run_is_read_from_its_verdict(make_run: MakeRun) -> None:
 
 def test_an_unfinished_run_without_coordinator_says_that_it_was_interrupted(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    folder.coordinator.write_text(json.dumps({"address": "http://127.0.0.1:9", "pid": 1}))
+    folder.coordinator_address_file.write_text(json.dumps({"address": "http://127.0.0.1:9", "pid": 1}))
     found = lookup.find(None).status()
     assert found["live"] is False
     assert "no coordinator is alive" in found["reason"]
@@ -109,7 +109,7 @@ def test_an_unfinished_run_without_coordinator_says_that_it_was_interrupted(make
 
 def test_a_job_on_another_machine_is_not_called_dead(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    folder.coordinator.write_text(json.dumps({"address": "http://127.0.0.1:9", "pid": 1}))
+    folder.coordinator_address_file.write_text(json.dumps({"address": "http://127.0.0.1:9", "pid": 1}))
     folder.supervisor_state.write_text(json.dumps({"host": "gpu01"}))
     folder.slurm_job.write_text("42 0\n")
     target = lookup.find(None)
@@ -131,7 +131,7 @@ def test_a_home_that_cannot_be_written_to_is_a_warning_and_no_reason_to_run_noth
     output = capsys.readouterr().err
     assert f"{home}/zrun/runs.jsonl cannot be written" in output
     assert "XDG_STATE_HOME" in output
-    assert registry.known() == []
+    assert registry.list_runs() == []
 
 
 def test_a_user_without_home_and_name_has_no_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,4 +140,4 @@ def test_a_user_without_home_and_name_has_no_runs(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
     monkeypatch.setattr(Path, "home", no_home)
-    assert registry.known() == []
+    assert registry.list_runs() == []

@@ -32,7 +32,9 @@ def run(fake_slurm, tmp_path, monkeypatch):
 
 def begin(run, state, *, fault="crash", **changes):
     slurm_record.write(run, slurm_record.read(run) | {"restarts": 0} | changes)
-    run.verdict.write_text(json.dumps({"state": state, "attempts": [{"attempt": 1}], "incidents": [{"class": fault}]}))
+    run.verdict_file.write_text(
+        json.dumps({"state": state, "attempts": [{"attempt": 1}], "incidents": [{"class": fault}]})
+    )
 
 
 def shown_state():
@@ -75,7 +77,7 @@ def test_a_run_is_live_while_its_slurm_job_may_continue_it(run, fake_slurm, run_
 )
 def test_only_a_waiting_job_is_told_of_its_next_allocation(run, fake_slurm, capsys, slurm_state, expected):
     begin(run, "RUNNING")
-    run.verdict.write_text(json.dumps({"state": "RUNNING", "resume_point": {"source": "zrun", "step": 5}}))
+    run.verdict_file.write_text(json.dumps({"state": "RUNNING", "resume_point": {"source": "zrun", "step": 5}}))
     fake_slurm.jobs["7"]["JobState"] = slurm_state
     assert main(["status"]) == 0
     assert expected in capsys.readouterr().out
@@ -84,7 +86,7 @@ def test_only_a_waiting_job_is_told_of_its_next_allocation(run, fake_slurm, caps
 def test_a_viewer_names_a_suspension_as_the_cause_of_silence(run, fake_slurm, capsys):
     begin(run, "RUNNING")
     fake_slurm.jobs["7"]["JobState"] = "SUSPENDED"
-    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=False, outside_allocation=True)
+    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owns_job=False, outside_allocation=True)
     assert viewer._poller.poll_status(0.0) is None
     assert "Slurm job 7: SUSPENDED" in capsys.readouterr().err
 
@@ -92,7 +94,7 @@ def test_a_viewer_names_a_suspension_as_the_cause_of_silence(run, fake_slurm, ca
 def test_a_signal_that_follows_a_stop_is_not_announced_as_a_preemption(run, capsys):
     begin(run, "STOPPING")
     slurm_queue.prevent_requeue(run)
-    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owner=True)
+    viewer = follower.Viewer(follower.Target(run.job, "gpt2", run), owns_job=True)
     viewer._stopper._request(("preempt", {}), "SIGTERM: {}")
     assert "SIGTERM: stopping" in capsys.readouterr().err
 

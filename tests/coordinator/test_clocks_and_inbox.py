@@ -8,7 +8,7 @@ import pytest
 from tests.support.coordinator.world import block, world
 
 from zrun.coordinator import quiet_nodes, recovery
-from zrun.coordinator.api.agents import handle_frame, join, leave
+from zrun.coordinator.api.agents import handle_frame, register_connection, unregister_connection
 from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.scheduler import RETURN_S
 from zrun.coordinator.jobs.clock import MachineClock, SilenceClock
@@ -49,11 +49,11 @@ def test_the_first_report_starts_the_attempt_and_a_heartbeat_adds_no_event(world
     one = world()
     assert kinds(one.say()) == [NodeHeard]
     assert one.job.state.attempt == 1
-    assert one.cluster.book.nodes["n1"].jobs["toy-0001"].run is not None
+    assert one.cluster.order_book.nodes["n1"].jobs["toy-0001"].run is not None
     assert kinds(one.say(doing=Doing.STARTING)) == [NodeHeard]
     assert kinds(one.say(rows=block(1))) == [NodeHeard]
     assert one.say(rows=block(1)) == []
-    assert one.say(rows=block(1, age_s=0.4)) == []
+    assert one.say(rows=block(1, progress_age_s=0.4)) == []
 
 
 def test_an_embedded_coordinator_gives_its_job_all_available_resources(world: Any) -> None:
@@ -61,7 +61,7 @@ def test_an_embedded_coordinator_gives_its_job_all_available_resources(world: An
     one = world(counted=False, resources=Resources(gpus=8, memory_bytes=1 << 60))
     assert kinds(one.say()) == [NodeHeard]
     assert one.job.state.attempt == 1
-    assert one.job.state.current.assignments[0].devices is None
+    assert one.job.state.latest_attempt.assignments[0].devices is None
 
 
 def test_the_attempt_has_started_when_every_rank_has_completed_a_step(world: Any) -> None:
@@ -171,7 +171,7 @@ def test_replaying_the_journal_gives_the_same_job_and_repeats_no_event(world: An
         one.cluster.replay(entry)
     one.job = one.cluster.jobs["toy-0001"]
     assert one.job.views.verdict() == before
-    assert one.cluster.book.nodes["n1"].jobs["toy-0001"].run.attempt == 1
+    assert one.cluster.order_book.nodes["n1"].jobs["toy-0001"].run.attempt == 1
     startup.begin(one.cluster)
     one.link = one.connect()
     assert kinds(one.say(**fields)) == [NodeHeard]
@@ -188,7 +188,7 @@ def test_machine_time_continues_from_the_journal_and_is_monotonic() -> None:
     clock = MachineClock(0.0, lambda: now[0])
     now[0] = 7.5
     assert clock.now() == 2.5
-    clock.restart(100.0)
+    clock.continue_from(100.0)
     assert clock.now() == 100.0
     now[0] = 8.0
     assert clock.now() == 100.5
@@ -196,10 +196,10 @@ def test_machine_time_continues_from_the_journal_and_is_monotonic() -> None:
 
 def test_silence_time_passes_by_at_most_two_periods_a_sweep() -> None:
     clock = SilenceClock(0.25)
-    assert clock.sweep(10.0) == 0.0
-    assert clock.sweep(10.25) == 0.25
-    assert clock.sweep(13.25) == 0.75
-    assert clock.sweep(13.0) == 0.75
+    assert clock.advance_to(10.0) == 0.0
+    assert clock.advance_to(10.25) == 0.25
+    assert clock.advance_to(13.25) == 0.75
+    assert clock.advance_to(13.0) == 0.75
 
 
 def test_a_stall_of_3_s_in_our_own_process_declares_nobody_dead(world: Any) -> None:
@@ -228,12 +228,12 @@ def test_a_quick_reconnect_does_not_count_as_node_loss(world: Any) -> None:
     one = world()
     one.say()
     one.say(rows=block(5))
-    leave(one.cluster, one.link, "its connection ended")
+    unregister_connection(one.cluster, one.link, "its connection ended")
     assert NodeGone not in kinds(one.pass_time(RETURN_S / 2))
     one.link = one.connect()
     assert one.say(rows=block(6)) == []
     assert NodeGone not in kinds(one.pass_time(2, report={"rows": block(6)}))
-    leave(one.cluster, one.link, "its connection ended")
+    unregister_connection(one.cluster, one.link, "its connection ended")
     assert kinds(one.pass_time(2)).count(NodeGone) == 1
 
 
@@ -255,7 +255,7 @@ def test_how_far_a_job_was_is_known_though_its_node_is_lost_right_after(world: A
     one.say(rows=block(5))
     one.say(rows=block(17))
     if closed:
-        leave(one.cluster, one.link, "its connection ended")
+        unregister_connection(one.cluster, one.link, "its connection ended")
     events = one.pass_time(5)
     assert kinds(events).index(ProgressVerified) < kinds(events).index(NodeGone if closed else NodeSilent)
     assert one.job.state.attempts[0].completed == 16
@@ -263,7 +263,7 @@ def test_how_far_a_job_was_is_known_though_its_node_is_lost_right_after(world: A
 
 def test_max_duration_counts_wall_time_and_enters_once(world: Any) -> None:
     one = world(max_duration_s=60.0)
-    one.wall = parse_timestamp(one.journal.entries[0].wall)
+    one.wall = parse_timestamp(one.journal.entries[0].wall_timestamp)
     one.sweep.run()
     one.say()
     one.wall += 59
@@ -275,7 +275,7 @@ def test_max_duration_counts_wall_time_and_enters_once(world: Any) -> None:
 @pytest.mark.parametrize("hours", [10, -10])
 def test_a_clock_that_is_set_changes_nothing_about_max_duration(world: Any, hours: int) -> None:
     one = world(max_duration_s=60.0)
-    one.wall = parse_timestamp(one.journal.entries[0].wall)
+    one.wall = parse_timestamp(one.journal.entries[0].wall_timestamp)
     one.sweep.run()
     one.say()
     one.wall += 3600 * hours
@@ -291,7 +291,7 @@ def test_a_hang_is_detected_from_the_table_and_reported_once(world: Any) -> None
     found: list[Event] = []
     for _ in range(8):
         age += 1.0
-        stuck = block(51, age_s=age, cpu=0.0, coll_age_s=age, state="S")
+        stuck = block(51, progress_age_s=age, cpu_cores_used=0.0, coll_age_s=age, state="S")
         found += one.pass_time(1, report={"rows": stuck})
     fields = [event for event in found if isinstance(event, Suspected)]
     assert len(fields) == 1
@@ -307,15 +307,15 @@ def test_a_hang_is_detected_from_the_table_and_reported_once(world: Any) -> None
 def test_an_order_is_resent_until_the_report_matches(world: Any) -> None:
     one = world()
     one.say()
-    while not one.link.frames.empty():
-        one.link.frames.get_nowait()
+    while not one.link.outgoing_frames.empty():
+        one.link.outgoing_frames.get_nowait()
     one.pass_time(3, report={"doing": Doing.IDLE, "attempt": 0, "seen": 0})
-    assert one.link.frames.qsize() >= 2
+    assert one.link.outgoing_frames.qsize() >= 2
 
 
 def test_a_new_coordinator_counts_on_from_the_serial_the_agent_obeys() -> None:
     book = OrderBook()
-    book.give("n1", "b1", "toy-0001", JobOrder(attempt=1))
+    book.set_order("n1", "b1", "toy-0001", JobOrder(attempt=1))
     book.on_report("n1", "b1", 41, set())
     order = book.order("n1", "b1", 0, 3.0)
     assert order is not None
@@ -329,8 +329,8 @@ def test_a_new_coordinator_counts_on_from_the_serial_the_agent_obeys() -> None:
 def test_an_order_for_an_earlier_agent_incarnation_does_not_drop_other_jobs_orders() -> None:
     book = OrderBook()
     book.on_report("n1", "b2", 0, set())
-    book.give("n1", "b2", "toy-0001", JobOrder(attempt=1))
-    assert not book.give("n1", "b1", "old-0001", JobOrder(attempt=1, release=True))
+    book.set_order("n1", "b2", "toy-0001", JobOrder(attempt=1))
+    assert not book.set_order("n1", "b1", "old-0001", JobOrder(attempt=1, release=True))
     assert set(book.nodes["n1"].jobs) == {"toy-0001"}
 
 
@@ -351,12 +351,12 @@ def test_after_a_restart_the_newest_order_identifies_the_newest_agent_incarnatio
 def test_a_released_job_leaves_the_order_once_the_agent_forgot_it() -> None:
     book = OrderBook()
     book.on_report("n1", "b1", 0, set())
-    book.give("n1", "b1", "toy-0001", JobOrder(attempt=1, release=True))
+    book.set_order("n1", "b1", "toy-0001", JobOrder(attempt=1, release=True))
     serial = book.nodes["n1"].serial
     book.on_report("n1", "b1", serial, {"toy-0001"})
-    assert not book.released("toy-0001")
+    assert not book.is_job_released("toy-0001")
     book.on_report("n1", "b1", serial, set())
-    assert book.released("toy-0001")
+    assert book.is_job_released("toy-0001")
 
 
 def test_an_agent_that_does_not_read_is_cut_off_and_nobody_waits_for_it() -> None:
@@ -364,8 +364,8 @@ def test_an_agent_that_does_not_read_is_cut_off_and_nobody_waits_for_it() -> Non
     for _ in range(OUTBOX_FRAMES + 1):
         link.send(Leave("x"))
     assert "left unread" in link.closed_because
-    assert link.frames.qsize() == 1
-    assert link.frames.get_nowait() is None
+    assert link.outgoing_frames.qsize() == 1
+    assert link.outgoing_frames.get_nowait() is None
 
 
 def test_a_run_folder_that_cannot_be_written_is_reported_once_and_orders_go_out(world: Any) -> None:
@@ -388,10 +388,12 @@ def test_a_full_journal_disk_does_not_hold_up_orders(world: Any) -> None:
     one.cluster.report(one.link, NodeReport("n1", "b1", one.serial, 0, {}, Vitals(), 0.0))
     assert len(one.journal.entries) > before
     assert one.job.state.attempt == 1
-    assert "n1" not in one.cluster.book.nodes or not one.cluster.book.nodes["n1"].jobs, "not before it is on the disk"
-    one.cluster.journal_trouble("database or disk is full")
-    assert one.cluster.book.nodes["n1"].jobs["toy-0001"].run is not None
-    one.cluster.journal_trouble(None)
+    assert "n1" not in one.cluster.order_book.nodes or not one.cluster.order_book.nodes["n1"].jobs, (
+        "not before it is on the disk"
+    )
+    one.cluster.set_journal_error("database or disk is full")
+    assert one.cluster.order_book.nodes["n1"].jobs["toy-0001"].run is not None
+    one.cluster.set_journal_error(None)
     one.file_writer.drain(5)
     assert "the journal cannot be written" in (one.folder / "events.jsonl").read_text()
 
@@ -432,10 +434,10 @@ def test_old_jobs_leave_the_memory_once_there_are_many_and_never_one_that_is_not
     one.say()
     one.say(doing=Doing.FINISHED, rows=block(12, flags=RowFlag.STOPS_AT_STEP | RowFlag.FINISHED))
     recovery.evict_old_jobs(one.cluster)
-    assert one.job.state.over
+    assert one.job.state.has_ended
     assert "toy-0001" in one.cluster.jobs, "its node has not swept yet, and no snapshot holds it"
     one.job.events_since_save = 0
-    one.cluster.book.on_report("n1", one.link.boot, one.cluster.book.nodes["n1"].serial, set())
+    one.cluster.order_book.on_report("n1", one.link.boot, one.cluster.order_book.nodes["n1"].serial, set())
     recovery.evict_old_jobs(one.cluster)
     assert not one.cluster.jobs
     assert one.say() == []
@@ -462,31 +464,31 @@ def test_secrets_in_metrics_are_hidden_though_nothing_else_moves(world: Any) -> 
     one.say()
     for step in (3, 4, 5):
         one.say(rows=block(step), metrics={"note": f"at {step}: hunter2222"})
-        told = one.cluster.table.nodes["n1"].job("toy-0001")
+        told = one.cluster.node_table.nodes["n1"].job("toy-0001")
         assert told.metrics["note"] == f"at {step}: [secret]"
 
 
 def test_clock_drift_is_noticed_without_any_other_change(world: Any) -> None:
     one = world()
-    one.cluster.wall = lambda: 1000.0
-    seen = one.cluster.table.nodes["n1"]
+    one.cluster.wall_clock = lambda: 1000.0
+    seen = one.cluster.node_table.nodes["n1"]
     for at, silence, unfit in ((1000.0, 0.0, ""), (1040.0, 1.0, ""), (1041.0, 4.0, "ahead"), (1000.0, 5.0, "")):
-        one.cluster.silence.now = silence
+        one.cluster.silence_clock.now = silence
         one.serial += 1
         report = NodeReport("n1", "b1", one.serial, 0, {}, Vitals(), at)
         handle_frame(one.cluster, one.link, encode(report))
-        assert (unfit in seen.unfit) if unfit else seen.unfit == ""
+        assert (unfit in seen.health_problem) if unfit else seen.health_problem == ""
 
 
 def test_the_connection_of_a_silent_node_is_eventually_closed(world: Any) -> None:
     one = world()
-    one.link.frames = asyncio.Queue()  # nobody reads the orders here, and a full queue would close it too
+    one.link.outgoing_frames = asyncio.Queue()  # nobody reads the orders here, and a full queue would close it too
     one.pass_time(50.0, report={"rows": block(3)})
     one.pass_time(IDLE_TIMEOUT_S - 5.0)
     assert one.link.closed_because == ""
     one.pass_time(10.0)
     assert "no report for" in one.link.closed_because
-    leave(one.cluster, one.link, one.link.closed_because)
+    unregister_connection(one.cluster, one.link, one.link.closed_because)
     one.link = one.connect()
     one.pass_time(1.0)
     assert one.link.closed_because == "", "it has come back and is about to report"
@@ -513,7 +515,7 @@ def test_an_agent_that_restarts_at_once_leaves_its_last_reported_step_in_the_jou
     one.say()
     one.say(rows=block(3))
     one.say(rows=block(40))
-    attempt = one.cluster.jobs["toy-0001"].state.current
+    attempt = one.cluster.jobs["toy-0001"].state.latest_attempt
     early = attempt.completed
     one.connect("b2")
     assert attempt.completed == early + 37
@@ -536,22 +538,22 @@ def test_a_bad_report_for_one_job_is_logged_once_and_closes_no_connection(
 def test_long_gone_nodes_are_forgotten_unless_a_job_refers_to_them(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quiet_nodes, "GONE_S", 5.0)
     one = world()
-    pod = join(one.cluster, Hello(1, "pod-x7f2k", "b1", "test"))
+    pod = register_connection(one.cluster, Hello(1, "pod-x7f2k", "b1", "test"))
     handle_frame(one.cluster, pod, encode(NodeReport("pod-x7f2k", "b1", 1, 0, {}, Vitals(), 0.0)))
     one.say(rows=block(3))
     for link in (pod, one.link):
-        leave(one.cluster, link, "its connection ended")
+        unregister_connection(one.cluster, link, "its connection ended")
     one.pass_time(4.0)
-    assert set(one.cluster.table.nodes) == {"n1", "pod-x7f2k"}
+    assert set(one.cluster.node_table.nodes) == {"n1", "pod-x7f2k"}
     one.pass_time(2.0)
-    assert set(one.cluster.table.nodes) == {"n1"}
+    assert set(one.cluster.node_table.nodes) == {"n1"}
 
 
 def test_a_silent_connection_is_closed_even_if_no_job_needs_its_node(world: Any) -> None:
     one = world()
     one.cluster.emit("toy-0001", Command("stop", "a person"))
     one.say()
-    assert one.job.state.over
+    assert one.job.state.has_ended
     one.pass_time(IDLE_TIMEOUT_S + 1.0)
     assert "no report for" in one.link.closed_because
 
@@ -587,10 +589,10 @@ def test_a_resume_does_not_start_on_an_agent_that_was_last_heard_by_an_earlier_c
 @pytest.mark.parametrize("stopping", [False, True])
 def test_a_new_launch_of_an_interrupted_job_gets_the_whole_max_duration(world: Any, stopping: bool) -> None:
     one = world(max_duration_s=60.0)
-    one.wall = launched_at = parse_timestamp(one.journal.entries[0].wall)
+    one.wall = launched_at = parse_timestamp(one.journal.entries[0].wall_timestamp)
     one.sweep.run()
     one.say()
-    one.job.clock_from -= 3600  # every event of this journal has the same wall time
+    one.job.max_duration_start -= 3600  # every event of this journal has the same wall time
     if stopping:
         assert DurationOver in kinds(one.pass_time(1, report={"rows": block(5)}))
     one.wall = launched_at

@@ -135,7 +135,7 @@ def test_a_session_ends_after_its_time_and_with_the_token() -> None:
     keys = Keys(TOKEN)
     session = keys.new_session(TOKEN, 1000.0)
     assert session is not None
-    assert keys.of_session(session, 2000.0) == Grant(Scope.ADMIN, until=1000 + 12 * 3600)
+    assert keys.of_session(session, 2000.0) == Grant(Scope.ADMIN, expires_at=1000 + 12 * 3600)
     assert keys.of_session(session, 1000.0 + 13 * 3600) is None
     assert keys.of_token(session, 2000.0) is None, "a cookie is no token"
     for changed in ("9" + session, session.replace("any", "toy-0001"), "\udcff.x.0.y", "admin.any.0.", "...", ""):
@@ -344,7 +344,7 @@ def test_the_stream_gives_the_newest_status_at_most_twice_a_second() -> None:
         steps = {"a-0001": 0, "b-0002": 0}
         changes = ChangeFeed()
         for job in steps:
-            changes.touch(job)
+            changes.mark_changed(job)
         found: list[tuple[int, str]] = []
         started = time.monotonic()
         async for changed in changes.changed():
@@ -352,8 +352,8 @@ def test_the_stream_gives_the_newest_status_at_most_twice_a_second() -> None:
             if len(found) == 2:
                 for n in range(1, 100):
                     steps["b-0002"] = n
-                    changes.touch("b-0002")
-                changes.touch("a-0001")
+                    changes.mark_changed("b-0002")
+                changes.mark_changed("a-0001")
             if len(found) == 4:
                 changes.close()
         return found, time.monotonic() - started
@@ -445,7 +445,7 @@ def test_a_relaunch_asks_for_a_resume_only_if_the_job_has_changed(site: Site, se
     def relaunch(**fields: Any) -> int:
         spec = spec_to_dict(JobSpec(name="toy", run=["x.py"], torchrun=Torchrun(), **fields))
         (site.folder / "resume.json").write_text(json.dumps({"relaunched": True, "spec": spec}))
-        site.cluster.committed(last := submit_embedded(site.cluster, RunFolder(site.folder)))
+        site.cluster.handle_commit(last := submit_embedded(site.cluster, RunFolder(site.folder)))
         return last
 
     before = relaunch()

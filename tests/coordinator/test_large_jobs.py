@@ -7,7 +7,7 @@ from benchmarks.simulated_agents import stop_gracefully
 from msgspec.structs import replace
 from tests.support.coordinator.world import World, block
 
-from zrun.coordinator.api.agents import handle_frame, join
+from zrun.coordinator.api.agents import handle_frame, register_connection
 from zrun.coordinator.jobs.saved_state import encode_state
 from zrun.decisions.events import Command
 from zrun.spec.job import Placement
@@ -26,7 +26,9 @@ class LargeJob(World):
         super().__init__(folder / JOB, nodes_min=nodes, nodes_max=nodes, placement=Placement(spares=1))
         self.cluster.write_queue.put = lambda *_: None  # a line for each event and order, on another thread
         names = [f"m{number:04}" for number in range(nodes + 1)]
-        self.links = {name: join(self.cluster, Hello(PROTOCOL, name, "b", "", [], keeps_peers)) for name in names}
+        self.links = {
+            name: register_connection(self.cluster, Hello(PROTOCOL, name, "b", "", [], keeps_peers)) for name in names
+        }
         self.lists = {name: PeerLists() for name in names} if keeps_peers else None
         self.reports, self.orders, self.sent_bytes = {}, {}, 0
         for name in names:
@@ -45,14 +47,14 @@ class LargeJob(World):
         frame = encode(NodeReport(name, "b", self.serial, 0, {JOB: report} if report else {}, Vitals(), 0.0))
         handle_frame(self.cluster, self.links[name], frame)
         self.cluster.check_progress()
-        self.cluster.committed(len(self.journal.entries))
+        self.cluster.handle_commit(len(self.journal.entries))
 
     def round(self, answer):
         """Every node reads its orders, and then each reports `answer(its last report, its order)`."""
-        self.cluster.committed(len(self.journal.entries))
+        self.cluster.handle_commit(len(self.journal.entries))
         for name, link in self.links.items():
-            while not link.frames.empty():
-                self.sent_bytes += len(frame := link.frames.get_nowait())
+            while not link.outgoing_frames.empty():
+                self.sent_bytes += len(frame := link.outgoing_frames.get_nowait())
                 if isinstance(order := decode_down(frame), Order) and order.jobs:
                     self.orders[name] = (self.lists[name].restore(order) if self.lists else order).jobs[JOB]
         for name in self.members:
@@ -79,7 +81,7 @@ def save(job):
 
 def finish(job):
     job.round(lambda report, _: replace(report, doing=Doing.FINISHED, rows=block(9)))
-    assert (job.job.state.state, job.job.journaled.verified) == ("SUCCEEDED", (1, 8))
+    assert (job.job.state.state, job.job.event_summary.verified) == ("SUCCEEDED", (1, 8))
 
 
 def count_work(job, action):
@@ -121,7 +123,7 @@ def test_peers_are_sent_again_after_a_change_or_an_order_without_them():
 
     sender, receiver, sent = PeerLists(), PeerLists(), []
     for whole in (order("a", "b"), order("a", "b"), order("a", "c"), order(), order("a", "c"), order("a", "c")):
-        short = decode_down(encode(sender.shorten(whole)))
+        short = decode_down(encode(sender.omit_unchanged(whole)))
         assert receiver.restore(short) == whole
         sent.append(len(run.peers) if (run := short.jobs[JOB].run) else None)
     assert sent == [2, 0, 2, None, 2, 0]

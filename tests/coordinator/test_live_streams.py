@@ -11,7 +11,7 @@ import pytest
 from tests.support.coordinator.site import TOKEN, Site, site
 
 from zrun.coordinator.commands import submit_job
-from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
 from zrun.decisions.events import Submitted
 from zrun.spec.job import JobSpec, spec_to_dict
 
@@ -92,16 +92,16 @@ def hand_in(site: Site, job: str) -> None:
 @pytest.mark.parametrize("path", STREAMS)
 def test_an_evicted_job_ends_no_live_stream(site: Site, path: str) -> None:
     async def scene() -> None:
-        site.changes.touch("toy-0001")
+        site.changes.mark_changed("toy-0001")
         hand_in(site, "old-0002")
         query = "job=toy-0001&job=old-0002" if path == PAGE else ""
         async with reading(site, path, query) as before:
             await before.until(lambda: {job for _, job in before.heard} == {"toy-0001", "old-0002"})
             site.cluster.forget("old-0002")
-            site.changes.touch("old-0002")  # a node that still holds it, or a paper that was on its way
+            site.changes.mark_changed("old-0002")  # a node that still holds it, or a paper that was on its way
             async with reading(site, path, query) as later:
                 await later.until(lambda: later.heard)
-                site.changes.touch("toy-0001")
+                site.changes.mark_changed("toy-0001")
                 count = len(before.heard)
                 await before.until(lambda: len(before.heard) > count)
                 assert "old-0002" not in {job for _, job in later.heard}
@@ -116,9 +116,11 @@ def test_an_evicted_job_ends_no_live_stream(site: Site, path: str) -> None:
 def test_a_live_stream_ends_with_its_token(site: Site, path: str, ends: str) -> None:
     async def scene() -> None:
         until = int(time.time()) + (2 if "time" in ends else 3600)
-        site.changes.touch("toy-0001")
+        site.changes.mark_changed("toy-0001")
         query = "job=toy-0001" if path == PAGE else ""
-        async with reading(site, path, query, derive(TOKEN, Grant(Scope.VIEWER, until=until))) as reader:
+        async with reading(
+            site, path, query, derive_scoped_token(TOKEN, Grant(Scope.VIEWER, expires_at=until))
+        ) as reader:
             await reader.until(lambda: reader.heard)
             if "time" in ends:
                 await asyncio.sleep(until - time.time() + 0.01)

@@ -42,8 +42,8 @@ class Training:
                 "resumed_step": 0,
             }
             self.cluster.pass_time(1, report=report)
-            while not self.cluster.link.frames.empty():  # a full one closes the connection
-                self.cluster.link.frames.get_nowait()
+            while not self.cluster.link.outgoing_frames.empty():  # a full one closes the connection
+                self.cluster.link.outgoing_frames.get_nowait()
         return self.cluster.cluster.status("toy-0001")
 
 
@@ -60,7 +60,7 @@ def test_after_a_slowdown_the_findings_the_speed_and_the_chart_agree(world):  # 
     assert "secret/" not in json.dumps(wait)
     assert [message.on for message in list_notifications(cluster.job.state, 1e3)] == ["slow", "slow"]
     assert (status["time"]["data"], status["time"]["rest"]) == (0.4, 0.6)
-    chart = cluster.job.series.to_dict()["time"]
+    chart = cluster.job.chart_series.to_dict()["time"]
     assert (chart["data"][0], chart["data"][-1] / (chart["data"][-1] + chart["rest"][-1])) == (0, pytest.approx(0.8))
     scraped = Metrics(cluster.cluster).text().decode()
     assert 'zrun_job_time_seconds_total{job_id="toy-0001",part="data"} 4' in scraped
@@ -87,7 +87,7 @@ def test_a_wait_that_is_not_measured_is_not_reported_as_zero(world):  # noqa: F8
     cluster = world()
     status = Training(cluster, sees=SEES_WAITS).runs(5)
     assert (status["time"]["data"], status["time"]["ranks"]) == (None, 0)
-    assert cluster.job.series.to_dict()["time"]["unseen"] == ["data"]
+    assert cluster.job.chart_series.to_dict()["time"]["unseen"] == ["data"]
     assert 'part="data"' not in Metrics(cluster.cluster).text().decode()
 
 

@@ -25,7 +25,7 @@ def test_jobs_that_one_sweep_skips_come_first_in_the_next(tmp_path: Path, monkey
         if not hurried:
             looked.append(job.id)
             world.now += LOOK_S
-            job.watch.looked_at = world.now
+            job.watchdog_state.fully_checked_at = world.now
 
     monkeypatch.setattr(timers, "check_job", look)
     sizes = []

@@ -94,7 +94,7 @@ def test_a_job_reports_each_change_once_across_a_restart_of_its_coordinator(
 
 
 def told(home: Path) -> list[dict[str, Any]]:
-    path = RunFolder(home).messages
+    path = RunFolder(home).sent_notifications_file
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from zrun.core.batches.batch_id import BatchId, batch_digest
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.env import for_another_cluster, merge_binary, split_binary, without_launchers
+from zrun.core.env import for_another_cluster, merge_binary, split_binary, without_launcher_variables
 from zrun.core.host.atomic_files import create_exclusive, write_json
 from zrun.core.ipc.events import RankEventKind, RankEventReader, RankEventWriter
 from zrun.core.ipc.heartbeat import OPS, Phase
@@ -57,13 +57,13 @@ rows = st.builds(
     step=st.integers(0, 2**63),
     phase=st.sampled_from(Phase),
     batch=st.none() | batches,
-    age_s=st.floats(0, 1e6, width=32),
+    progress_age_s=st.floats(0, 1e6, width=32),
     phase_age_s=st.floats(0, 1e6, width=32),
     step_s=st.floats(0, 1e6, width=32),
-    coll_seq=st.integers(0, 2**63),
+    collectives_entered=st.integers(0, 2**63),
     coll_age_s=st.floats(0, 1e6, width=32),
     coll_op=st.sampled_from(OPS),
-    cpu=st.floats(0, 64, width=32),
+    cpu_cores_used=st.floats(0, 64, width=32),
     state=st.sampled_from("RSDZ?"),
     flags=st.integers(0, 2047).map(RowFlag),
 )
@@ -150,7 +150,7 @@ def test_a_failure_round_trips_and_formats_as_one_line() -> None:
 
 
 def test_launcher_owned_names_are_dropped_and_listed_and_user_names_pass_byte_for_byte() -> None:
-    kept, dropped = without_launchers(
+    kept, dropped = without_launcher_variables(
         {"RANK": "7", "SLURM_CPU_BIND": "x", "A": "0,1", "B": "a=b c\n", "ZRUN_JOB": "old"}
     )
     assert kept == {"A": "0,1", "B": "a=b c\n"}
@@ -202,17 +202,17 @@ def test_truncation_splits_no_word() -> None:
 
 def test_mpi_settings_pass_unless_an_mpi_launcher_may_have_set_them() -> None:
     settings = {"OMPI_MCA_btl": "tcp", "OMPI_CC": "gcc"}
-    assert without_launchers(settings)[0] == settings
+    assert without_launcher_variables(settings)[0] == settings
     given = settings | {"OMPI_COMM_WORLD_RANK": "3"}
-    assert without_launchers(given)[0] == {}
-    assert without_launchers(given, asked=True)[0] == {"OMPI_MCA_btl": "tcp"}
+    assert without_launcher_variables(given)[0] == {}
+    assert without_launcher_variables(given, asked=True)[0] == {"OMPI_MCA_btl": "tcp"}
 
 
 def test_facts_of_the_allocation_pass_inside_it_and_the_tasks_layout_never_does() -> None:
     inputs = {"SLURM_ARRAY_TASK_ID": "3", "SLURM_TMPDIR": "/scratch/7"}
     facts = {"SLURM_JOB_ID": "7", "SLURM_CPUS_PER_TASK": "4", "SLURM_RESTART_COUNT": "1", "SLURM_STEP_NODELIST": "a"}
     layout = {"SLURM_NTASKS": "8", "SLURM_NTASKS_PER_NODE": "8", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "8"}
-    assert without_launchers(inputs | facts | layout) == (inputs | facts, sorted(layout))
+    assert without_launcher_variables(inputs | facts | layout) == (inputs | facts, sorted(layout))
     assert for_another_cluster(inputs | facts | layout) == inputs
 
 

@@ -37,11 +37,14 @@ def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, op
         page = open_page(show.begin(), f"#/{show.job}")
         expect(page.locator(".rank-table")).to_be_visible()
         (node,) = show.nodes
-        act, still = node.acts[show.job], {"age_s": 9.0, "coll_age_s": 9.0, "cpu": 0.0, "state": "S"}
+        act, still = (
+            node.acts[show.job],
+            {"progress_age_s": 9.0, "coll_age_s": 9.0, "cpu_cores_used": 0.0, "state": "S"},
+        )
         act.frozen = act.step(node)
         act.odd = {
-            0: {**still, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "coll_seq": 219},
-            1: {**still, "flags": STALLED, "coll_op": "all_reduce", "coll_seq": 218},
+            0: {**still, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "collectives_entered": 219},
+            1: {**still, "flags": STALLED, "coll_op": "all_reduce", "collectives_entered": 218},
         }
         expect(page.locator(".cause")).to_contain_text("at train.py:12")
         expect(page.locator(".cause h2")).to_contain_text("all_reduce #166")

@@ -147,7 +147,7 @@ class Watch:
         assert self.open == {i.number for i in job.incidents if i.open}
         assert [a.number for a in job.attempts] == list(range(1, len(job.attempts) + 1))
         assert all(a.outcome is not None for a in job.attempts[:-1])
-        if job.over:
+        if job.has_ended:
             assert job.due == math.inf
 
 

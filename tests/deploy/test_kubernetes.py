@@ -22,7 +22,7 @@ from zrun.core.auth.tokens import read
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit
 from zrun.core.states import JobState, exit_code_of
-from zrun.render.job import manifests
+from zrun.render.job import dump_manifests
 from zrun.render.pods import ClusterConfig, build_pod
 from zrun.spec.job import JobSpec, Placement
 
@@ -208,7 +208,7 @@ def test_words_that_kubectl_takes_for_booleans_stay_words(rendered: Any) -> None
     made = rendered("jobset", job=job)[0]
     reader = YAML(typ="safe", pure=True)
     reader.version = (1, 1)
-    assert reader.load(manifests(made)) == made
+    assert reader.load(dump_manifests(made)) == made
 
 
 @pytest.mark.parametrize(("name", "output"), [("7b", "must not begin with a digit"), ("a" * 50, "more than 48")])

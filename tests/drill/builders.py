@@ -67,7 +67,7 @@ def ran(found: RunTrace, *, state: str = "SUCCEEDED", **other: Any) -> RunResult
         verdict,
         other.get("events", []),
         other.get("came", {}),
-        too_long=other.get("too_long", False),
+        has_timed_out=other.get("too_long", False),
     )
 
 

@@ -3,7 +3,7 @@
 import pytest
 from tests.drill.builders import plain
 
-from zrun.drill.answer import Resume, answer
+from zrun.drill.answer import Resume, judge_resume
 from zrun.drill.compare import compare
 from zrun.drill.traces import RunTrace
 
@@ -12,7 +12,7 @@ RESUMED = ((1, 5), (4, 9))
 
 
 def answered(disturbed: RunTrace, control: RunTrace = CALM, *, finished: bool = True):
-    return answer(disturbed, compare(CALM, disturbed), compare(CALM, control), finished=finished)
+    return judge_resume(disturbed, compare(CALM, disturbed), compare(CALM, control), finished=finished)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_the_answer(disturbed: RunTrace, control: RunTrace, expected: Resume) ->
 
 def test_a_wrong_rate_is_found_although_the_losses_never_repeat() -> None:
     found = answered(plain(*RESUMED, losses=(1, 2), weights=(1, 2), rates=(2, 4)))
-    assert (found.resume, found.wrong.what, found.by_chance.step) == (Resume.WRONG, "rates", 2)
+    assert (found.resume, found.resume_difference.what, found.chance_difference.step) == (Resume.WRONG, "rates", 2)
 
 
 def test_a_run_that_failed_is_neither_exact_nor_wrong() -> None:
@@ -44,4 +44,4 @@ def test_a_resume_is_not_called_exact_unless_all_weights_were_compared() -> None
     disturbed = plain(*RESUMED)
     disturbed.steps[-1].record.parts["weights"]["untrained Net"] = "digest:0000"
     assert answered(disturbed).resume is Resume.UNKNOWN
-    assert "untrained Net" in compare(CALM, disturbed).gaps[0]
+    assert "untrained Net" in compare(CALM, disturbed).coverage_gaps[0]

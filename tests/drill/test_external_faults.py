@@ -39,7 +39,7 @@ def looked(drill: Drill, pid: int) -> None:
     found.take({"pid": pid, "world_size": 1}, 1, 0)
     found.take({"step": 6, "at": 1.0, "session": True, "parts": {}}, 1, 0)
     faults = schedule_faults([parse("corrupt-checkpoint:rank=0,step=5")], 1, 10)
-    ExternalInjector(drill, Path(drill.folder) / "runs", faults, "checkpoints").look(found)
+    ExternalInjector(drill, Path(drill.folder) / "runs", faults, "checkpoints").inject_due_fault(found)
 
 
 def test_a_checkpoint_is_damaged_and_a_rank_killed_whatever_the_folder_is_called(drill: Drill) -> None:

@@ -58,7 +58,7 @@ def contents(folder: Path, *, times: bool = True) -> dict[str, object]:
 
 def run(project: Path, script: str, *exempt: Path) -> tuple[Originals, int]:
     originals = Originals(project.parent / "drills" / "one", exempt)
-    calls = FileCalls(originals.before)
+    calls = FileCalls(originals.prepare_for_change)
     code = calls.start(lambda: subprocess.Popen(["bash", "-ec", script], cwd=project)).wait()
     calls.close()
     return originals, code
@@ -83,7 +83,7 @@ def test_every_change_is_undone(project: Path, name: str, other_disk: bool, monk
     assert (code, contents(project) != before) == (0, True)
     assert put_back(originals.journal, project.parent / "drills" / "one" / "files") == []
     assert contents(project) == before
-    assert not originals.journal.originals.exists()
+    assert not originals.journal.originals_dir.exists()
 
 
 def test_the_files_of_other_jobs_and_caches_stay(project: Path) -> None:
@@ -177,7 +177,7 @@ def test_what_a_real_job_has_written_after_a_killed_drill_stays(project: Path) -
         "real",
         "log",
     ]
-    assert [path.read_text() for path in originals.journal.originals.rglob("last.pt")] == ["last"]
+    assert [path.read_text() for path in originals.journal.originals_dir.rglob("last.pt")] == ["last"]
 
 
 def identities(folder: Path) -> dict[str, object]:

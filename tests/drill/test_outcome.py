@@ -32,7 +32,7 @@ def test_a_killed_rank_is_survived_and_reported_with_its_times_and_cost() -> Non
     assert found.problem == ""
     assert (found.detected_s, found.steps_lost, found.resumed_from) == (0.03, 0, {"tier": "memory", "step": 5})
     assert found.recovered_s == pytest.approx(0.8)
-    assert problems(CALM, run, [found], compare(CALM.traced, run.traced)) == []
+    assert problems(CALM, run, [found], compare(CALM.run_trace, run.run_trace)) == []
 
 
 def test_steps_that_had_to_be_done_again_are_counted_from_the_traces() -> None:
@@ -69,7 +69,7 @@ def test_two_ranks_that_die_in_one_step_are_one_incident_and_both_are_survived(b
     run = ran(traced((1, 5), (6, 10)), incidents=[incident(rank=blamed, ranks=[blamed])], attempts=FROM_5, came=both)
     found = outcomes(schedule_faults([parse("kill:rank=1,step=6"), parse("kill:rank=0,step=6")], 2, 10), run)
     assert [(one.problem, one.incidents[0]["id"]) for one in found] == [("", 1), ("", 1)]
-    assert problems(CALM, run, found, compare(CALM.traced, run.traced)) == []
+    assert problems(CALM, run, found, compare(CALM.run_trace, run.run_trace)) == []
 
 
 def test_a_different_final_state_and_an_unexpected_incident_are_problems() -> None:
@@ -77,7 +77,7 @@ def test_a_different_final_state_and_an_unexpected_incident_are_problems() -> No
         traced((1, 5), (6, 10)), state="FAILED", incidents=[incident(), incident(2)], attempts=FROM_5, came=came(6, 5.2)
     )
     found = outcomes(fault("kill:rank=1,step=6"), run)
-    told = problems(CALM, run, found, compare(CALM.traced, run.traced))
+    told = problems(CALM, run, found, compare(CALM.run_trace, run.run_trace))
     assert told[0] == "the disturbed run is FAILED: because"
     assert told[1].startswith("incident 2, which no fault explains")
 
@@ -94,7 +94,7 @@ def test_all_incidents_of_a_poisoned_batch_belong_to_it_and_later_steps_are_not_
     assert found[0].problem == ""
     assert [i["id"] for i in found[0].incidents] == [1, 2]
     assert left_out_from(found) == 6
-    assert problems(CALM, run, found, compare(CALM.traced, run.traced, 5)) == []
+    assert problems(CALM, run, found, compare(CALM.run_trace, run.run_trace, 5)) == []
 
 
 def test_a_killed_coordinator_is_survived_if_training_went_on_in_the_same_attempt() -> None:
@@ -132,4 +132,4 @@ def test_a_preemption_at_the_last_step_leaves_nothing_to_resume() -> None:
 
 def test_a_run_that_takes_too_long_is_reported_as_a_timeout() -> None:
     run = ran(traced((1, 5)), state="STOPPED", too_long=True)
-    assert problems(CALM, run, [], compare(CALM.traced, run.traced))[0].startswith("the disturbed run timed out")
+    assert problems(CALM, run, [], compare(CALM.run_trace, run.run_trace))[0].startswith("the disturbed run timed out")

@@ -9,7 +9,7 @@ from tests.drill.builders import incident, ran, traced
 from zrun.cli.commands.job_files import drill
 from zrun.cli.main import main
 from zrun.drill import report
-from zrun.drill.answer import answer
+from zrun.drill.answer import judge_resume
 from zrun.drill.compare import Check, compare
 from zrun.drill.faults import parse, schedule_faults
 from zrun.drill.outcome import outcomes, problems
@@ -22,10 +22,10 @@ FROM_5 = [{"attempt": 1, "resumed_from": None}, {"attempt": 2, "resumed_from": {
 
 def reported(run: RunResult) -> Report:
     found = outcomes(schedule_faults([parse("kill:rank=1,step=6")], 2, 10), run)
-    compared = compare(CALM.traced, run.traced)
-    result = answer(run.traced, compared, None, finished=True)
+    compared = compare(CALM.run_trace, run.run_trace)
+    result = judge_resume(run.run_trace, compared, None, finished=True)
     wrong = problems(CALM, run, found, compared)
-    checks = Check(compared=1), Check(why_not="none")
+    checks = Check(compared_count=1), Check(why_not="none")
     return Report(Path("drills/toy"), CALM, run, found, compared, wrong, (), None, result, None, *checks)
 
 

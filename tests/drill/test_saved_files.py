@@ -108,7 +108,7 @@ def saved(tmp_path, monkeypatch):
 
 def test_a_file_that_differs_is_named_with_its_tensors(saved):
     found = compare_files(saved(ema=(1, 9), last=(1, 9)), saved(ema=(2, 9), last=(1, 9)))
-    assert (found.compared, list(map(str, found.differences))) == (2, ["the tensors in ema.pt (w)"])
+    assert (found.compared_count, list(map(str, found.differences))) == (2, ["the tensors in ema.pt (w)"])
 
 
 def test_files_of_one_run_or_of_different_steps_are_left_out(saved):

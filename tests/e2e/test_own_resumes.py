@@ -165,5 +165,5 @@ def test_a_save_of_the_rank_does_not_hide_the_later_saves_of_its_child(make_job,
     assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21], job.story()
 
     (node_dir,) = job.folder.glob("runs/*/node-*/")
-    steps = {path.name: file.step for path, file in history.replay(Ledger(node_dir, 1, 0).read()).items()}
+    steps = {path.name: file.step for path, file in history.existing_saved_files(Ledger(node_dir, 1, 0).read()).items()}
     assert (steps["model-10.pt"], steps["model-20.pt"]) == (10, 20)

@@ -21,11 +21,11 @@ def parent(tmp_path, monkeypatch):
 def die(parent, child, code, lived_s, times):
     """Returns the delays before the restarts."""
     delays = []
-    while len(delays) < times and not parent.failed:
-        child.born = child.not_before
-        now = child.born + lived_s
-        parent._died(child, code, now)
-        delays.append(round(child.not_before - now, 1))
+    while len(delays) < times and not parent.failure_reason:
+        child.started_at = child.next_start_at
+        now = child.started_at + lived_s
+        parent._handle_child_exit(child, code, now)
+        delays.append(round(child.next_start_at - now, 1))
     return delays
 
 
@@ -33,7 +33,7 @@ def die(parent, child, code, lived_s, times):
 def test_an_agent_that_crashes_after_slow_imports(parent, code):
     parent.agent.log.write_text("Traceback:\n  File x\nImportError: libz.so\nzrun: please report it\n")
     assert die(parent, parent.agent, code, 20, 100) == [0.2, 0.4, 0.8, 1.6, 3.2] + [5.0] * 15
-    assert parent.failed
+    assert parent.failure_reason
     assert Target("job", "", parent.folder).status()["reason"] == "the agent keeps crashing: ImportError: libz.so"
 
 
@@ -47,17 +47,17 @@ def test_a_crashing_coordinator_is_retried_only_while_ranks_run(parent, tmp_path
     attempt.mkdir()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as agent:
         parent.agent.pid = agent.pid
-        parent.coordinator.restarts.streak = 5000  # hours later: the delay must not overflow
+        parent.coordinator.restart_tracker.exits_since_reset = 5000  # hours later: the delay must not overflow
         assert die(parent, parent.coordinator, 1, 1, 3) == [5.0] * 3
         attempt.rmdir()
         die(parent, parent.coordinator, 1, 1, 1)
-    assert parent.failed.startswith("the coordinator died")
+    assert parent.failure_reason.startswith("the coordinator died")
 
 
 def test_agents_that_gave_up_are_not_started_again(parent):
     die(parent, parent.agent, crash_loop.GAVE_UP, 200, 1)
     assert not parent._over(200), "the job may be about to finish on the other nodes"
-    assert parent._over(parent.agent.not_before)
+    assert parent._over(parent.agent.next_start_at)
 
 
 def test_respawn_gives_up(restricted):
@@ -72,8 +72,8 @@ def test_ssh_gives_up_on_a_crashing_agent_but_not_on_an_unreachable_host(code, g
         ended.wait()
     for _ in range(crash_loop.LIMIT):
         host.process = ended
-        host.look(1.0)
-    assert host.over == gives_up
+        host.check_for_exit(1.0)
+    assert host.is_finished == gives_up
 
 
 def broken(folder, program, condition):

@@ -16,7 +16,7 @@ from zrun.client import registry
 registry._LONGEST = 1  # compact at every append
 with ThreadPoolExecutor(4) as pool:
     list(pool.map(lambda n: registry.register(f"job-{n}", "job", Path.cwd()), range(20)))
-print(len(registry.known()))
+print(len(registry.list_runs()))
 """
 SECOND_LAUNCH = """
 import fcntl
@@ -36,7 +36,7 @@ from pathlib import Path
 from zrun.coordinator.journal.store import SqliteStore
 
 def append():
-    store.commit([{"n": store.last()[0] + 1, "job": "j", "at": 0, "wall": "", "event": b""}])
+    store.commit([{"n": store.read_event_stats()[0] + 1, "job": "j", "at": 0, "wall": "", "event": b""}])
 
 store = SqliteStore(Path(sys.argv[1]))
 append()

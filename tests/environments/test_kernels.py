@@ -25,11 +25,11 @@ with subprocess.Popen([sys.executable, "-S", "-c", launcher], stdin=subprocess.P
     rank = proc_table.read_stat(int(parent.stdout.readline())).proc
     watch.add_rank(0, rank)
     assert not syscalls.send(rank.pid, signal.SIGKILL, rank.started - 1), "a reused pid"
-    watch.turn([])
+    watch.poll_processes([])
     assert len(watch) == 1, "a running rank was reported as exited"
     assert syscalls.send(rank.pid, signal.SIGTERM, rank.started)
     while watch:
-        watch.turn([key.fd for key, _ in selector.select(0.01 if watch.polling else None)])
+        watch.poll_processes([key.fd for key, _ in selector.select(0.01 if watch.needs_polling else None)])
 print(messages[-1]["exit_code"], messages[-1]["signal"])
 """
 MEMORY = """
@@ -49,7 +49,7 @@ handle = os.open(path, os.O_RDWR)
 syscalls.resize_for_mapping(handle, 6)
 assert path.read_bytes() == b"state\\0"
 assert path.stat().st_nlink == 0
-print(*syscalls.unavailable())
+print(*syscalls.probe_rejected_calls())
 try:
     syscalls.resize_for_mapping(handle, 1 << 50)
 except OSError as error:

@@ -47,10 +47,10 @@ class SimulatedJob:
 
         for attempt in range(1, _MOST_ATTEMPTS):
             self._run_attempt(attempt)
-            while play.job.attempt == attempt and not play.job.over:
+            while play.job.attempt == attempt and not play.job.has_ended:
                 play.given(After(1))
                 assert play.now < 3600, "the job neither restarts nor ends"
-            if play.job.over:
+            if play.job.has_ended:
                 break
 
         return play.done()

@@ -15,7 +15,7 @@ def compared(before, now, part=Part.LOSSES, tolerances=None):
     found = compare(*records, {Part.LOSSES: 1e-3} if tolerances is None else tolerances)
     if found.changes:
         return "differs"
-    return "identical" if found.identical else "agrees" if found.compared else "unknown"
+    return "identical" if found.identical_parts else "agrees" if found.compared_parts else "unknown"
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_a_small_rate_gets_no_absolute_tolerance():
 
 def test_floats_without_a_tolerance_and_values_of_one_record_are_not_compared():
     assert compared(1.0, 2.0, tolerances={}) == "unknown"
-    assert not compare(StepRecord(7), StepRecord(7, {Part.LOSSES: {"loss": 1.0}}), {Part.LOSSES: 0.0}).compared
+    assert not compare(StepRecord(7), StepRecord(7, {Part.LOSSES: {"loss": 1.0}}), {Part.LOSSES: 0.0}).compared_parts
 
 
 @pytest.mark.parametrize(

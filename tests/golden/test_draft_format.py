@@ -35,7 +35,7 @@ def test_format_1_becomes_a_checkpoint(tmp_path):
     (checkpoint,) = scan(directory)
     assert (checkpoint.path.name, checkpoint.state, verify(checkpoint.path).problems) == ("step-000007", "complete", [])
     with CheckpointReader(checkpoint.path, checkpoint.manifest, 0, 1) as source:
-        assert source.whole("model/grid").equal(GRID)
+        assert source.read_whole_tensor("model/grid").equal(GRID)
         assert source.values == {"lr": 0.1}
 
 

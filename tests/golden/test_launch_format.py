@@ -43,10 +43,10 @@ def test_format_2_also_tells_another_variable(rate, port, variables, differing):
     run = RunFolder(HERE / "launch-2")
     now, old_command = describe(rate, port, variables)
     record = command_record.read(run.root)
-    changed = now.identity.hidden(record.folder.job).compare(record.identity)
+    changed = now.identity.with_hashed_texts(record.folder.job).compare(record.identity)
     assert (changed.words, changed.variables) == differing
     earlier = finished_launches.find_earlier(run, "first", old_command)
-    assert earlier.is_below(now.caller)
+    assert earlier.was_launched_by(now.caller)
     assert (earlier.record.variables, earlier.record.withheld) == (SET | {"UNSET": None}, ["HF_TOKEN"])
 
 
@@ -58,6 +58,6 @@ if __name__ == "__main__":
         folder.root
     )
     launch = LaunchRecord(
-        0, invocation.caller.hidden(folder.job), SET | {"UNSET": None}, ["HF_TOKEN"], ["/project/a.pt"]
+        0, invocation.caller.with_hashed_texts(folder.job), SET | {"UNSET": None}, ["HF_TOKEN"], ["/project/a.pt"]
     )
     launch.write(launch_record.locate(folder, "first"))

@@ -35,9 +35,9 @@ def state_of(rank):
     shards = [
         Shard("model/grid", (6, 4), (row, column), GRID[row : row + 3, column : column + 2].clone(), Replication.EQUAL),
         Shard("model/rows", (5, 4), (min(5, 2 * rank), 0), GRID[:5][2 * rank :][:2].clone(), Replication.EQUAL),
-        Shard.whole("model/bias", GRID[1].to(torch.bfloat16)),
-        Shard.whole("extra:own", torch.tensor([rank % 3])),
-        Shard.whole("extra:ragged", torch.ones(1 + (rank == 2), dtype=torch.uint8)),
+        Shard.from_whole_tensor("model/bias", GRID[1].to(torch.bfloat16)),
+        Shard.from_whole_tensor("extra:own", torch.tensor([rank % 3])),
+        Shard.from_whole_tensor("extra:ragged", torch.ones(1 + (rank == 2), dtype=torch.uint8)),
     ]
     return shards, {"lr": 0.1, "best": rank // 2} | ({"odd": True} if rank % 2 else {})
 
@@ -48,7 +48,7 @@ def test_each_rank_reads_its_state_from_format_3(rank):
     with CheckpointReader(RECORDED, manifests.read_outline(RECORDED, rank=rank), rank, 4) as source:
         for shard, saved in zip(shards, expected, strict=True):
             shard.local.fill_(99)
-            source.fill(shard)
+            source.read_into_shard(shard)
             assert shard.local.equal(saved.local)
         assert source.values == values
 
@@ -62,9 +62,9 @@ def test_format_3_is_listed_verified_exported_and_resharded(tmp_path):
     assert exported["model/rows"].equal(GRID[:5])
     assert {name for name in exported if "#" in name} == {"extra:own#rank-1", "extra:own#rank-2", "extra:ragged#rank-2"}
     with CheckpointReader(RECORDED, manifests.read_outline(RECORDED, rank=1), 1, 3) as source:
-        source.fill(shard := Shard("model/grid", (6, 4), (2, 0), torch.empty(2, 4), Replication.EQUAL))
+        source.read_into_shard(shard := Shard("model/grid", (6, 4), (2, 0), torch.empty(2, 4), Replication.EQUAL))
         assert shard.local.equal(GRID[2:4])
-        assert source.whole("extra:own").tolist() == [0]
+        assert source.read_whole_tensor("extra:own").tolist() == [0]
 
 
 @each_release
@@ -82,7 +82,7 @@ def test_the_format_of_each_release_is_verified_and_read_whole(release, tmp_path
     exported = load_file(tmp_path / "out" / "checkpoint.safetensors")
     with CheckpointReader(folder, manifests.read_outline(folder, rank=0), 0, 1) as source:
         assert exported
-        assert all(source.whole(name).equal(tensor) for name, tensor in exported.items())
+        assert all(source.read_whole_tensor(name).equal(tensor) for name, tensor in exported.items())
 
 
 def partly_frozen(first):
@@ -120,11 +120,11 @@ def record_format_4(directory):
     state = TrainState(partly_frozen(1.0))
     saving.claim(0)
     saving.track_frozen(state, 0, may_store=True)
-    saving.frozen.begin(restored=False, from_scratch=True)
-    saving.frozen.step_done()
-    saving.frozen.wait()
+    saving.frozen_tensors.begin(restored=False, from_scratch=True)
+    saving.frozen_tensors.step_done()
+    saving.frozen_tensors.wait()
     saving.request(state, Progress(7), {}, plan=SavePlan(omit_frozen=True))
-    saving.settle()
+    saving.wait_for_result()
 
 
 def record_format_3(directory):

@@ -76,14 +76,14 @@ def test_the_journal_replays_to_the_stored_verdict(run):
     for entry in histories.read(run.journal)[run.job]:
         machine.handle(entry.event, entry.n, entry.at)
     now = formats.as_json(verdict_view(machine.job))
-    then = json.loads(run.verdict.read_text())
+    then = json.loads(run.verdict_file.read_text())
     assert now["state"] == then["state"] == "FAILED"
     assert without_new_fields(decided(now), decided(then)) == decided(then)
 
 
 @each_archive("own-saves")
 def test_an_outage_and_the_refusals_keep_their_classes(run):
-    classes = [incident["class"] for incident in json.loads(run.verdict.read_text())["incidents"]]
+    classes = [incident["class"] for incident in json.loads(run.verdict_file.read_text())["incidents"]]
     assert classes == ["outage", "refusal", "crash", "refusal", "crash"]
 
 
@@ -91,13 +91,13 @@ def test_an_outage_and_the_refusals_keep_their_classes(run):
 def test_the_records_of_a_repeated_step_agree(run):
     recorder = StepRecorder(MagicMock(rank=0, world_size=1, settings=RankSettings()))
     before, again = (recorder.read(attempt, after=10) for attempt in (3, 5))
-    assert compare(before[11], again[11], {Part.LOSSES: 0.0}).identical == {Part.GENERATORS, Part.LOSSES}
+    assert compare(before[11], again[11], {Part.LOSSES: 0.0}).identical_parts == {Part.GENERATORS, Part.LOSSES}
     assert compare(before[11], again[12], {Part.LOSSES: 0.0}).causes == [Part.GENERATORS]
 
 
 @each_archive("own-saves")
 def test_the_output_folder_is_known_as_the_jobs_own(ledger, tmp_path):
-    assert OwnFolders(ledger.earlier()).named_by("File exists: 'results'") == {tmp_path / "results"}
+    assert OwnFolders(ledger.read_earlier_attempts()).named_by("File exists: 'results'") == {tmp_path / "results"}
 
 
 @each_archive("own-saves")
@@ -111,8 +111,8 @@ def test_a_folder_that_was_left_aside_comes_back(ledger, tmp_path):
 @each_archive("captured")
 def test_a_state_that_gave_way_counts_again_once_the_scripts_option_is_given_up(ledger):
     given_up = first(ledger, "option-given-up")["attempt"]
-    before = [entry for entry in ledger.earlier() if entry["attempt"] < given_up]
-    after = [entry for entry in ledger.earlier() if entry["attempt"] <= given_up]
+    before = [entry for entry in ledger.read_earlier_attempts() if entry["attempt"] < given_up]
+    after = [entry for entry in ledger.read_earlier_attempts() if entry["attempt"] <= given_up]
     assert plan.newest_entry(before) == first(ledger, "loop-refused")
     assert plan.read_plan(plan.newest_entry(after)).training == first(ledger, "loop")["plan"]["training"]
 
@@ -122,14 +122,14 @@ def test_a_state_that_gave_way_counts_again_once_the_scripts_option_is_given_up(
 def test_a_file_of_an_uncounted_training_is_recognized(ledger, file, may_have_resumed):
     before_training = MagicMock(step=0, **{"protection.has_early_passes": False})
     with patch("zrun.restart.script_saves.recording.uncounted_saves.training_of", return_value=before_training):
-        saves = UncountedSaves(MagicMock(), ledger, ledger.earlier())
+        saves = UncountedSaves(MagicMock(), ledger, ledger.read_earlier_attempts())
     saves.on_event(FileEvent(Operation.READ, file))
     assert saves.were_read == may_have_resumed
 
 
 @each_archive("bad-load")
 def test_a_checkpoint_that_did_not_load_is_known_with_its_error(ledger, tmp_path):
-    failed = failed_loads.of_last_attempt(ledger.earlier(), first(ledger, "load-failed")["attempt"] + 1)
+    failed = failed_loads.of_last_attempt(ledger.read_earlier_attempts(), first(ledger, "load-failed")["attempt"] + 1)
     ((path, error),) = failed.items()
     assert path == tmp_path / "out" / "epoch=1-step=8.ckpt"
     assert "KeyError" in error
@@ -137,7 +137,9 @@ def test_a_checkpoint_that_did_not_load_is_known_with_its_error(ledger, tmp_path
 
 @each_archive("other-loop")
 def test_a_loop_that_took_no_state_is_known_with_the_reason(ledger):
-    with patch("zrun.restart.script_saves.hooks.current", return_value=MagicMock(entries=ledger.earlier())):
+    with patch(
+        "zrun.restart.script_saves.hooks.current", return_value=MagicMock(entries=ledger.read_earlier_attempts())
+    ):
         assert state_sequence.rejected_before() == 2
         assert "does not continue at a checkpoint's step" in state_sequence.earlier_obstacle()
 

@@ -24,7 +24,7 @@ def each_release_that_lists_files(name):
 def read_extra_saves(folder):
     """Return them, and the newest entry of one."""
     (node,) = folder.glob("runs/*/node-*")
-    entries = Ledger(node, 2, 0).earlier()
+    entries = Ledger(node, 2, 0).read_earlier_attempts()
     saves = ExtraSaves(MagicMock())
     saves.take_over(entries)
     return saves, [entry for entry in entries if entry["event"] == "extra-save"][-1]

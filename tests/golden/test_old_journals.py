@@ -30,7 +30,7 @@ def test_the_journal_of_a_real_job_replays_to_the_same_status(tmp_path):
     with closing(Journal(Path(shutil.copy(GOLDEN / "0.1.0" / "journal.db", tmp_path)))) as journal:
         for entry in journal.replay():
             machine.handle(entry.event, entry.n, entry.at)
-    assert without_new_fields(formats.as_json(job_view(machine.job, journal.last_at, {})), then) == then
+    assert without_new_fields(formats.as_json(job_view(machine.job, journal.last_event_at, {})), then) == then
 
 
 @each_release

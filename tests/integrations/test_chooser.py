@@ -30,7 +30,7 @@ def chosen(output: Path, job: str = "") -> Selection:
 
 
 def first_complete(candidates, check):
-    return chooser.select(candidates, [one.path for one in candidates], partial(chooser.inspected, check))
+    return chooser.select(candidates, [one.path for one in candidates], partial(chooser.inspect_candidate, check))
 
 
 def own(step, attempt=2, **facts):
@@ -143,7 +143,7 @@ def test_lightnings_files_are_ordered_by_the_step_in_seal_or_name_and_links_are_
         with zipfile.ZipFile(tmp_path / name, "w") as archive:
             archive.writestr("data.pkl", b"x")
         if step is not None:
-            seal.close(tmp_path / name, job="toy-1", attempt=1, step=step, world_size=1)
+            seal.seal_checkpoint(tmp_path / name, job="toy-1", attempt=1, step=step, world_size=1)
     (tmp_path / "link.ckpt").symlink_to(tmp_path / "last.ckpt")
     found = lightning_checkpoints.list_checkpoints([tmp_path])
     assert [candidate.step for candidate in found] == [30, 20, 9]

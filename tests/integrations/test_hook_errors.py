@@ -52,8 +52,11 @@ def train(path):
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        *((OptimizerSteps, name) for name in ("on_batch_read", "after_step", "_unwind", "end_evaluation", "optimized")),
-        *((RankContext, name) for name in ("phase", "enter_phase", "raise_flag", "lower_flag", "progressed")),
+        *(
+            (OptimizerSteps, name)
+            for name in ("on_batch_read", "after_step", "_unwind", "end_evaluation", "parameters_per_optimizer")
+        ),
+        *((RankContext, name) for name in ("phase", "enter_phase", "raise_flag", "lower_flag", "report_progress")),
         *((Training, name) for name in ("in_training_thread", "count_step")),
     ],
 )
@@ -77,7 +80,7 @@ def test_a_failing_hook_does_not_replace_the_scripts_exception(hooked, monkeypat
 def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypatch):
     monkeypatch.setattr(OptimizerSteps, "_unwind", fail)
     progress = []
-    rank.rank.heartbeat = SimpleNamespace(progressed=lambda: progress.append(1))
+    rank.rank.heartbeat = SimpleNamespace(record_progress=lambda: progress.append(1))
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     for _ in range(3):
         optimizer.step()

@@ -26,6 +26,6 @@ def test_what_a_stop_saved_is_found_where_the_trainer_has_no_folder_for_checkpoi
     monkeypatch.setenv(env.JOB, "toy-1")
     assert goes_on_from(tmp_path, None) is None
     made = checkpoint(tmp_path / "zrun-step=7.ckpt")
-    seal.close(made, job="toy-1", attempt=1, step=7, world_size=1)
+    seal.seal_checkpoint(made, job="toy-1", attempt=1, step=7, world_size=1)
     assert goes_on_from(tmp_path, None) == str(made)
     assert goes_on_from(tmp_path, None, "s3://bucket") == str(made)

@@ -231,7 +231,7 @@ optimizer.step()
 def test_torchs_state_initialization_step_before_a_load_is_not_counted(stage: Stage) -> None:
     stage.script(LOADS)
     assert stage.run("train.py") == 0, stage.story()
-    assert stage.heartbeat().read().completed == 1
+    assert stage.heartbeat().read().completed_step == 1
 
 
 RESUMED = """

@@ -63,7 +63,7 @@ def fill(listing, write):
         path, file = write(int(step))
         if owner != "u":
             job = "other-2" if owner else JOB
-            seal.close(path, job=job, attempt=1, step=int(step), world_size=1, facts={"ranks": [[0, 0]]})
+            seal.seal_checkpoint(path, job=job, attempt=1, step=int(step), world_size=1, facts={"ranks": [[0, 0]]})
         if damaged:
             file.write_bytes(b"cut")
 

@@ -95,9 +95,9 @@ class Project:
             folder = choice.folder or runs.make_folder(self.runs, command.spec.name)
             runs.write_job(folder, spec_to_dict(command.spec), "", command.slurm)
             os.utime(folder.spec_json, (0, next(_clock)))
-            command.record(folder, unasked=choice.unasked)
+            command.record(folder, unasked=choice.is_implicit_resume)
             if part:
-                part.uses(folder)
+                part.on_run_chosen(folder)
             self._act_as_ranks(folder, state, ["train.py", *reads], saves or f"model-{member}.pt")
             if row_in and state == "SUCCEEDED":
                 folder.result_mark(str(row_in)).write_text(str(row_in))
@@ -110,11 +110,11 @@ class Project:
 
     def _act_as_ranks(self, folder, state, reads, saves):
         (record := sources.locate(folder.root, 0)).parent.mkdir(exist_ok=True)
-        record.write_text(json.dumps(sources.digests(reads)))
+        record.write_text(json.dumps(sources.hash_files(reads)))
         if state == "SUCCEEDED":
             (model := self.workdir / saves).write_text(str(time.time()))
             folder.node("here").mkdir(exist_ok=True)
             Ledger(folder.node("here"), 1, 0).append("written", path=str(model), kind=2, setup=False)
         attempts = [{"attempt": 1, "nodes": ["here"]}]
         saved = {"checkpoints": [{"step": 1}], "script_checkpoint": {"step": 1}}
-        folder.verdict.write_text(json.dumps({"state": state, "attempts": attempts} | saved))
+        folder.verdict_file.write_text(json.dumps({"state": state, "attempts": attempts} | saved))

@@ -49,12 +49,12 @@ class Project:
             self.gives_way_to = None
             return Exit.FAILED
 
-        self.folder.verdict.write_text(json.dumps({"state": self.state, "attempts": [{"attempt": 1}]}))
-        record = sources.digests(json.loads(self.folder.spec_json.read_text())["run"])
+        self.folder.verdict_file.write_text(json.dumps({"state": self.state, "attempts": [{"attempt": 1}]}))
+        record = sources.hash_files(json.loads(self.folder.spec_json.read_text())["run"])
         if self.output:
             Path(self.output).mkdir(parents=True, exist_ok=True)
             record[str(Path(self.output).absolute())] = sources.OUTPUT
-        self.folder.audit.mkdir(exist_ok=True)
+        self.folder.resume_audit_dir.mkdir(exist_ok=True)
         sources.locate(self.folder.root, 0).write_text(json.dumps(record))
         return 0
 
@@ -100,7 +100,7 @@ def test_a_sweep_may_use_the_shells_variables(project, monkeypatch, run, output)
 
 def test_a_run_that_has_never_begun_is_not_said_to_keep_saved_values(project):
     run = project.launch("-- --lr 0.1")
-    run.verdict.unlink()
+    run.verdict_file.unlink()
     assert project.launch("-- --lr 0.2") == run
     assert "`--lr 0.2` in place of `--lr 0.1`" in project.said
     assert "saved value" not in project.said

@@ -36,9 +36,9 @@ def launch(tmp_path, monkeypatch):
         folder = choice.folder or runs.make_folder(tmp_path, spec.name)
         runs.write_job(folder, spec_to_dict(spec), "", command.slurm)
         os.utime(folder.spec_json, (0, next(launches)))
-        command.record(folder, unasked=choice.unasked)
+        command.record(folder, unasked=choice.is_implicit_resume)
         saves = {"checkpoints": [{"step": 1}], "script_checkpoint": {"step": 1}}
-        folder.verdict.write_text(json.dumps({"state": state} | saves))
+        folder.verdict_file.write_text(json.dumps({"state": state} | saves))
         return folder
 
     return launch
@@ -55,14 +55,14 @@ def test_the_same_command_resumes_an_unfinished_run_until_it_ends(launch, state)
 @pytest.mark.parametrize(("state", "options"), [("FAILED", {"resume": ""}), ("PREEMPTED", {})])
 def test_a_run_that_has_saved_nothing_is_not_said_to_resume(launch, state, options):
     first = launch(state)
-    first.verdict.write_text(json.dumps({"state": state}))
+    first.verdict_file.write_text(json.dumps({"state": state}))
     assert launch("SUCCEEDED", **options) == first
     assert "; zrun knows of no checkpoint that the script loads, so it runs from its start" in launch.message
 
 
 def test_a_killed_run_whose_script_has_saved_is_not_said_to_start_over(launch, tmp_path):
     first = launch("RUNNING")
-    first.verdict.unlink()
+    first.verdict_file.unlink()
     first.node("a").mkdir()
     (tmp_path / "last.pt").touch()
     Ledger(first.node("a"), 1, 0).append("written", path=str(tmp_path / "last.pt"), kind=Kind.STATE, setup=False)
@@ -72,8 +72,8 @@ def test_a_killed_run_whose_script_has_saved_is_not_said_to_start_over(launch, t
 
 def test_a_requeued_command_that_has_only_launched_is_not_said_to_start_over(launch):
     first = launch("RUNNING", slurm=SlurmJob("7", 0, ""))
-    first.verdict.unlink()
-    first.launches.write_text("train-ranks-0000aa\n")
+    first.verdict_file.unlink()
+    first.launch_ids_file.write_text("train-ranks-0000aa\n")
     assert launch("SUCCEEDED", slurm=SlurmJob("7", 1, "")) == first
     assert launch.message.endswith("running the command again, whose training will say whether it resumes")
 
@@ -119,7 +119,7 @@ def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_pat
     settings.write_text("1")
     output = {"out": tmp_path / "out", "elsewhere": "/scratch/of/a/node"}.get(change.split()[0], tmp_path)
     (record := sources.locate(first.root, 0)).parent.mkdir()
-    record.write_text(json.dumps(sources.digests([settings]) | {str(output): sources.OUTPUT}))
+    record.write_text(json.dumps(sources.hash_files([settings]) | {str(output): sources.OUTPUT}))
     settings.write_text("2" if "edited" in change else "1")
     for options in ({"resume": ""}, {"slurm": SlurmJob("7", 1)}):
         assert Command(tmp_path, SPEC, **options).choose().folder == first
@@ -132,7 +132,7 @@ def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_pat
 
 def test_a_run_that_a_rank_has_found_changed_gives_way_to_a_new_one(launch, tmp_path):
     first = launch("PREEMPTED")
-    mark = first.unasked
+    mark = first.auto_resume_marker
     assert (launch("PREEMPTED", resume=""), mark.exists()) == (first, False)
     assert (launch("FAILED"), mark.exists(), Command(tmp_path, SPEC).was_refused()) == (first, True, False)
     mark.write_text("lr was 1, not 2")

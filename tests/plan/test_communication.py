@@ -14,7 +14,7 @@ from zrun.plan.communication import (
     replica_ring,
     total_cost,
 )
-from zrun.plan.compute import find_bottleneck, floor_s
+from zrun.plan.compute import find_bottleneck, overlapped_step_s
 from zrun.plan.model import Model, build_model, parse_wrap
 from zrun.plan.recipe import RECIPES
 from zrun.plan.strategies import STRATEGIES, Choice, Layout, build_layout, list_choices
@@ -37,7 +37,7 @@ def sent(
     secondary: int = 0,
 ) -> list[Collective]:
     strategy = STRATEGIES[name]
-    choice = Choice(strategy, group or (place.world if strategy.optimizer else 1), secondary)
+    choice = Choice(strategy, group or (place.world_size if strategy.shards_optimizer else 1), secondary)
     return list_collectives(choice, model, MIXED, place, accumulate, sync)
 
 
@@ -50,8 +50,8 @@ def test_a_step_moves_as_many_times_the_parameters_as_zero_says(
 ) -> None:
     place = build_layout(*world)
     found = total_cost(sent(name, build_model(params, 0, [], "x"), place), NONE, routing)
-    ring = (place.world - 1) / place.world  # a ring spares each rank its own share; ZeRO counts without that
-    assert found.intra + found.inter == pytest.approx(volume * params * 2 * ring)
+    ring = (place.world_size - 1) / place.world_size  # a ring spares each rank its own share; ZeRO counts without that
+    assert found.intra_node_bytes + found.inter_node_bytes == pytest.approx(volume * params * 2 * ring)
 
 
 @pytest.mark.parametrize(
@@ -60,14 +60,14 @@ def test_a_step_moves_as_many_times_the_parameters_as_zero_says(
 def test_four_backwards_a_step_cost_again_only_what_is_sharded(name: str, volume: int) -> None:
     place = build_layout(64, 8)
     found = total_cost(sent(name, build_model(GB, 0, [], "x"), place, accumulate=4), NONE, "flat")
-    assert found.intra + found.inter == pytest.approx(volume * GB * 2 * 63 / 64)
+    assert found.intra_node_bytes + found.inter_node_bytes == pytest.approx(volume * GB * 2 * 63 / 64)
 
 
 def test_unsharded_gradients_are_sent_once_a_step() -> None:
     found = total_cost(
         sent("zero3", build_model(GB, 0, [], "x"), build_layout(64, 8), accumulate=4, sync="last"), NONE, "flat"
     )
-    assert found.intra + found.inter == pytest.approx((2 * 4 + 1) * GB * 2 * 63 / 64)
+    assert found.intra_node_bytes + found.inter_node_bytes == pytest.approx((2 * 4 + 1) * GB * 2 * 63 / 64)
 
 
 @given(WORLDS, st.integers(1, 10**12))
@@ -76,17 +76,19 @@ def test_both_routings_move_the_same_bytes_and_a_single_node_none_outside(world:
     for one in list_choices(place):
         found = list_collectives(one, model, MIXED, place, 1, "every")
         flat, tiers = total_cost(found, NONE, "flat"), total_cost(found, NONE, "hierarchical")
-        assert flat.intra + flat.inter == pytest.approx(tiers.intra + tiers.inter)
-        assert tiers.inter <= flat.inter * (1 + 1e-9)
-        assert place.nodes > 1 or flat.inter == tiers.inter == 0
+        assert flat.intra_node_bytes + flat.inter_node_bytes == pytest.approx(
+            tiers.intra_node_bytes + tiers.inter_node_bytes
+        )
+        assert tiers.inter_node_bytes <= flat.inter_node_bytes * (1 + 1e-9)
+        assert place.nodes > 1 or flat.inter_node_bytes == tiers.inter_node_bytes == 0
 
 
 def test_one_of_eight_shares_leaves_the_node() -> None:
     one = Collective("all_gather", "", 64.0, 1, group_ring(64, build_layout(64, 8)))
-    assert estimate_cost(one, NONE, "flat").inter == 63 / 8
-    assert estimate_cost(one, NONE, "flat").intra == 63 * 7 / 8
-    assert estimate_cost(one, NONE, "hierarchical").inter == 7
-    assert estimate_cost(one, NONE, "hierarchical").intra == 56
+    assert estimate_cost(one, NONE, "flat").inter_node_bytes == 63 / 8
+    assert estimate_cost(one, NONE, "flat").intra_node_bytes == 63 * 7 / 8
+    assert estimate_cost(one, NONE, "hierarchical").inter_node_bytes == 7
+    assert estimate_cost(one, NONE, "hierarchical").intra_node_bytes == 56
 
 
 def test_hsdp_in_a_node_keeps_parameters_inside_and_sums_shards_between_nodes() -> None:
@@ -95,8 +97,8 @@ def test_hsdp_in_a_node_keeps_parameters_inside_and_sums_shards_between_nodes() 
     assert inside.ring == Ring(8, 1, 1)
     assert between.ring == replica_ring(8, place) == Ring(1, 8, 8)
     assert (between.op, between.bytes) == ("all_reduce", 2 * GB / 8)
-    assert estimate_cost(inside, NONE, "flat").inter == 0
-    assert estimate_cost(between, NONE, "flat").inter == 2 * 7 / 8 * 2 * GB / 8
+    assert estimate_cost(inside, NONE, "flat").inter_node_bytes == 0
+    assert estimate_cost(between, NONE, "flat").inter_node_bytes == 2 * 7 / 8 * 2 * GB / 8
 
 
 def test_groups_of_two_nodes_have_eight_replica_rings_side_by_side() -> None:
@@ -114,8 +116,8 @@ def test_mics_sums_over_replicas_once_a_step_and_hsdp_after_each_backward() -> N
 
 def test_hpz_gathers_for_the_backward_inside_the_node_only() -> None:
     forward, backward, scatter = sent("hpz", build_model(GB, 0, [], "x"), build_layout(64, 8), secondary=8)
-    assert estimate_cost(forward, NONE, "flat").inter > 0
-    assert estimate_cost(backward, NONE, "flat").inter == 0
+    assert estimate_cost(forward, NONE, "flat").inter_node_bytes > 0
+    assert estimate_cost(backward, NONE, "flat").inter_node_bytes == 0
     assert scatter.ring.size == 64
 
 
@@ -167,14 +169,14 @@ def test_latency_counts_each_hop_of_each_call_and_fewer_hops_between_nodes_when_
 
 def test_without_bandwidths_there_is_no_time() -> None:
     one = Collective("all_gather", "", 64e9, 1, group_ring(64, build_layout(64, 8)))
-    assert estimate_cost(one, Links(intra=1e9), "flat").seconds is None
-    assert estimate_cost(one, Links(inter=1e9), "hierarchical").seconds is None
+    assert estimate_cost(one, Links(intra_node_bandwidth=1e9), "flat").seconds is None
+    assert estimate_cost(one, Links(inter_node_bandwidth=1e9), "hierarchical").seconds is None
 
 
 def test_a_step_waits_for_the_longer_of_compute_and_wire() -> None:
-    assert (floor_s(2.0, 1.0), find_bottleneck(2.0, 1.0, 1.0)) == (2.0, "compute")
-    assert (floor_s(1.0, 2.0), find_bottleneck(1.0, 2.0, 1.5)) == (2.0, "inter")
+    assert (overlapped_step_s(2.0, 1.0), find_bottleneck(2.0, 1.0, 1.0)) == (2.0, "compute")
+    assert (overlapped_step_s(1.0, 2.0), find_bottleneck(1.0, 2.0, 1.5)) == (2.0, "inter")
     assert find_bottleneck(1.0, 2.0, 0.1) == "intra"
-    assert (floor_s(None, None), find_bottleneck(1.0, None, 0.0)) == (None, None)
-    assert (floor_s(None, 0.0), find_bottleneck(None, 0.0, 0.0)) == (None, None)
-    assert (floor_s(1.0, 0.0), find_bottleneck(1.0, 0.0, 0.0)) == (1.0, "compute")
+    assert (overlapped_step_s(None, None), find_bottleneck(1.0, None, 0.0)) == (None, None)
+    assert (overlapped_step_s(None, 0.0), find_bottleneck(None, 0.0, 0.0)) == (None, None)
+    assert (overlapped_step_s(1.0, 0.0), find_bottleneck(1.0, 0.0, 0.0)) == (1.0, "compute")

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.plan.checkpoint import Storage, estimate_checkpoint, load_s
-from zrun.plan.ettr import DAY_S, FailureModel, best_interval_s, closed_form, daly_s, ettr, sensitivity, young_s
+from zrun.plan.ettr import DAY_S, FailureModel, approximate_ettr, best_interval_s, daly_s, ettr, sensitivity, young_s
 from zrun.plan.model import build_model
 from zrun.plan.recipe import RECIPES
 from zrun.plan.strategies import STRATEGIES, Choice
 
 GB = 10**9
-CALM = FailureModel(nodes=8, failures=6.5, detection_s=10.0, restart_s=120.0, stall_s=5.0)
+CALM = FailureModel(nodes=8, failure_rate=6.5, detection_s=10.0, restart_s=120.0, stall_s=5.0)
 
 
 @pytest.mark.parametrize(("gpus", "hours"), [(16_384, 1.8), (131_072, 0.23)])
@@ -24,7 +24,7 @@ def test_the_mean_time_to_failure_is_what_was_published_for_large_jobs(gpus: int
 
 
 def test_419_interruptions_in_54_days_come_back_from_the_rate_of_that_run() -> None:
-    weather = replace(CALM, nodes=2048, failures=3.789)
+    weather = replace(CALM, nodes=2048, failure_rate=3.789)
     assert 54 * DAY_S / weather.mttf_s == pytest.approx(419, rel=0.001)
 
 
@@ -41,7 +41,7 @@ def test_where_saves_hold_nothing_up_only_detection_and_restart_are_lost(
 ) -> None:
     free = FailureModel(nodes, failures, 10.0, restart, stall_s=0.0)
     assert ettr(0.0, free) == pytest.approx(ettr(1e-3, free), abs=1e-6)
-    assert closed_form(0.0, free) == ettr(0.0, free)
+    assert approximate_ettr(0.0, free) == ettr(0.0, free)
     assert ettr(0.0, CALM) == 0.0
 
 
@@ -65,7 +65,7 @@ def test_the_published_closed_form_agrees_where_losses_are_small(stall: float, n
     weather = FailureModel(nodes, failures, 10.0, 60.0, stall)
     best = best_interval_s(weather)
     loss = 1 - ettr(best, weather)
-    assert closed_form(best, weather) == pytest.approx(ettr(best, weather), abs=loss * loss + 1e-6)
+    assert approximate_ettr(best, weather) == pytest.approx(ettr(best, weather), abs=loss * loss + 1e-6)
 
 
 def simulated(interval: float, weather: FailureModel, failures: int, seed: int) -> float:
@@ -92,16 +92,16 @@ def test_expected_ettr_is_what_a_simulated_job_reaches(weather: FailureModel) ->
 
 @given(st.floats(1, 1e5), st.floats(0.1, 100))
 def test_slower_detection_slower_restart_and_more_failures_only_cost(interval: float, failures: float) -> None:
-    weather = replace(CALM, failures=failures)
+    weather = replace(CALM, failure_rate=failures)
     found = ettr(interval, weather)
     assert 0 <= found <= 1
     assert ettr(interval, replace(weather, detection_s=1000.0)) <= found
     assert ettr(interval, replace(weather, restart_s=1000.0)) <= found
-    assert ettr(interval, replace(weather, failures=failures * 2)) <= found
+    assert ettr(interval, replace(weather, failure_rate=failures * 2)) <= found
 
 
 def test_without_failures_only_the_stalls_are_lost() -> None:
-    still = replace(CALM, failures=0.0)
+    still = replace(CALM, failure_rate=0.0)
     assert math.isinf(still.mttf_s)
     assert ettr(95.0, still) == 0.95
     assert best_interval_s(still) == math.inf

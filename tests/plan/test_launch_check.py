@@ -33,7 +33,9 @@ FIRST = {
 def planned(configured_s: float | None = None, history: RunHistory | None = None, **more: Any) -> dict[str, Any]:
     told = Plan(**(BIG | more))
     size = resolve_model_size(told, ModelContext("/", "python", {}))
-    return build_plan(resolve_inputs(told, size.model, size.wraps, None, history or RunHistory(), configured_s))
+    return build_plan(
+        resolve_inputs(told, size.model, size.models_by_wrap, None, history or RunHistory(), configured_s)
+    )
 
 
 def test_a_strategy_that_does_not_fit_is_warned_of_with_one_that_does() -> None:
@@ -108,9 +110,9 @@ def test_saves_of_this_installation_give_storage_staging_interval_and_ettr(tmp_p
 
 def test_small_saves_say_nothing_about_a_large_state() -> None:
     few = RunHistory(saves=(Save(10**6, 0.02, 0.001, 2),) * 5)
-    assert few.rates(378e9) is None
-    assert few.rates(10**8) is not None
-    assert RunHistory(saves=(Save(10**9, 1.0, 0.0, 1),) * 2).rates(1e9) is None
+    assert few.estimate_save_rates(378e9) is None
+    assert few.estimate_save_rates(10**8) is not None
+    assert RunHistory(saves=(Save(10**9, 1.0, 0.0, 1),) * 2).estimate_save_rates(1e9) is None
 
 
 def test_a_launch_does_not_wait_for_a_model_that_is_never_built(

@@ -48,8 +48,8 @@ def test_fsdp_without_reshard_holds_the_whole_model_within_a_step_only() -> None
     kept, gone = (
         estimate_peak(whole(name), model, MIXED, TrainingOptions(), None, 1) for name in ("fsdp-noreshard", "zero3")
     )
-    assert kept.gathered == 54 * GB
-    assert gone.gathered == 2 * (2 * 400e6 + 1.4e9)  # a unit, its neighbour, the root
+    assert kept.gathered_parameters == 54 * GB
+    assert gone.gathered_parameters == 2 * (2 * 400e6 + 1.4e9)  # a unit, its neighbour, the root
 
 
 def test_hpz_adds_a_second_copy_spread_over_its_group() -> None:
@@ -99,10 +99,10 @@ def test_sharding_more_never_needs_more_and_all_ranks_together_hold_the_model(
     by = {one.label: estimate_persistent(one, model, made) for one in list_choices(place)}
     assert by["ddp"].total >= by["zero1"].total >= by["zero2"].total >= by["zero3"].total
     once = estimate_persistent(whole("ddp", 1), model, made).total
-    assert by["zero3"].total * place.world == pytest.approx(once)
+    assert by["zero3"].total * place.world_size == pytest.approx(once)
     for one in list_choices(place):
         held = estimate_persistent(one, model, made)
-        assert held.total * place.world >= once * (1 - 1e-12)
+        assert held.total * place.world_size >= once * (1 - 1e-12)
         high = estimate_peak(one, model, made, TrainingOptions(), None, 1)
         assert high.total >= held.total * (1 - 1e-12)
         assert math.isfinite(high.total)
@@ -111,7 +111,7 @@ def test_sharding_more_never_needs_more_and_all_ranks_together_hold_the_model(
 @given(MODELS, NAMES)
 def test_frozen_parameters_cost_their_own_bytes_only(model: Model, name: str) -> None:
     made = RECIPES[name]
-    still = Model(model.params, 0, model.units)
+    still = Model(model.params, 0, model.wrap_units)
     held = estimate_persistent(whole("ddp", 1), still, made)
     assert (held.gradients, held.optimizer) == (0, 0)
     assert held.parameters == model.params * made.parameter_bytes
@@ -121,21 +121,21 @@ def test_frozen_parameters_cost_their_own_bytes_only(model: Model, name: str) ->
 def test_shard_groups_divide_the_world_and_never_cut_a_node_in_unequal_parts(world: tuple[int, int]) -> None:
     place = build_layout(*world)
     for size in shard_groups(place):
-        assert 1 < size < place.world
-        assert place.world % size == 0
+        assert 1 < size < place.world_size
+        assert place.world_size % size == 0
         assert place.per_node % size == 0 or size % place.per_node == 0
 
 
 def test_sixteen_super_blocks_are_gathered_four_times_as_large_as_sixty_four_layers() -> None:
     read = parse_wrap("16x(3x420M,427.5M)")
     layers, blocks = (build_model(27 * GB, 0, one, "x") for one in (read.units, read.groups))
-    assert (len(layers.units), len(blocks.units)) == (64, 16)
-    assert {one.params for one in blocks.units} == {1_687_500_000}
-    assert layers.root.params == blocks.root.params == 0
+    assert (len(layers.wrap_units), len(blocks.wrap_units)) == (64, 16)
+    assert {one.params for one in blocks.wrap_units} == {1_687_500_000}
+    assert layers.root_unit.params == blocks.root_unit.params == 0
     small, large = (estimate_peak(whole("zero3"), one, MIXED, TrainingOptions(), None, 1) for one in (layers, blocks))
-    assert small.gathered == 2 * (420e6 + 427.5e6)
+    assert small.gathered_parameters == 2 * (420e6 + 427.5e6)
     assert small.unit_gradients == 2 * 427.5e6
-    assert large.gathered == 2 * 2 * 1_687.5e6
+    assert large.gathered_parameters == 2 * 2 * 1_687.5e6
     assert large.unit_gradients == 2 * 1_687.5e6
     assert large.total > small.total
 
@@ -149,7 +149,7 @@ def test_the_verdict_keeps_the_headroom_free(total: float, word: str) -> None:
 def test_the_largest_micro_batch_fits_and_one_more_does_not(
     model: Model, sample: int, memory: int, accumulate: int
 ) -> None:
-    habits, kept = TrainingOptions(accumulate=accumulate), Activations(sample, sample / 8)
+    habits, kept = TrainingOptions(accumulation_steps=accumulate), Activations(sample, sample / 8)
     found = largest_micro_batch(whole("zero3"), model, MIXED, habits, kept, memory)
 
     def fits(count: int) -> bool:
@@ -163,10 +163,10 @@ def test_the_largest_micro_batch_fits_and_one_more_does_not(
 def test_unsharded_gradients_are_counted_during_accumulation() -> None:
     model = build_model(27 * GB, 0, parse_wrap("64x400M").units, "x")
     every, last = (
-        estimate_peak(whole("zero3"), model, MIXED, TrainingOptions(accumulate=4, sync=one), None, 1)
+        estimate_peak(whole("zero3"), model, MIXED, TrainingOptions(accumulation_steps=4, gradient_sync=one), None, 1)
         for one in ("every", "last")
     )
-    assert last.temporaries - every.temporaries == 54 * GB
+    assert last.reduction_buffers - every.reduction_buffers == 54 * GB
 
 
 def test_ddp_holds_gradients_twice_unless_buckets_are_views() -> None:

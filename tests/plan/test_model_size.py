@@ -34,7 +34,7 @@ def place(folder: Path, *checkpoints: Path) -> ModelContext:
 def test_a_safetensors_file_gives_parameters_and_layers_in_order(tmp_path: Path) -> None:
     save_file(tensors(12), tmp_path / "model.safetensors")
     found = from_path(tmp_path / "model.safetensors")
-    assert (found.params, found.units) == (12 * 12 + 30, (12,) * 12)
+    assert (found.params, found.unit_sizes) == (12 * 12 + 30, (12,) * 12)
 
 
 def test_an_index_and_a_folder_are_read_through_all_their_files(tmp_path: Path) -> None:
@@ -97,13 +97,13 @@ def test_what_was_exported_from_a_checkpoint_counts_without_its_optimizer(tmp_pa
     for part in ("model", "optimizer"):
         save_file({f"{part}/layers.0.weight": np.zeros((4, 3), np.float32)}, tmp_path / f"{part}.safetensors")
     found = from_path(tmp_path)
-    assert (found.params, found.units) == (12, (12,))
+    assert (found.params, found.unit_sizes) == (12, (12,))
 
 
 def test_an_earlier_attempt_gives_the_size_of_the_model(tmp_path: Path) -> None:
     checkpoint(tmp_path / "checkpoints" / "step-000007")
     found = resolve_model_size(Plan(), place(tmp_path, tmp_path / "none", tmp_path / "checkpoints"))
-    assert (found.model.params, [one.params for one in found.model.units]) == (22, [12])
+    assert (found.model.params, [one.params for one in found.model.wrap_units]) == (22, [12])
     assert from_latest_checkpoint(tmp_path / "none") is None
 
 
@@ -124,8 +124,8 @@ def test_contradictory_sizes_are_refused(tmp_path: Path, told: Plan) -> None:
 
 def test_layers_alone_make_even_units_beside_the_embedding(tmp_path: Path) -> None:
     found = resolve_model_size(Plan(params=1000, layers=9, vocabulary=10, hidden=10), place(tmp_path)).model
-    assert [one.params for one in found.units] == [100] * 9
-    assert found.root.params == 100
+    assert [one.params for one in found.wrap_units] == [100] * 9
+    assert found.root_unit.params == 100
 
 
 @pytest.mark.long
@@ -133,14 +133,14 @@ def test_layers_alone_make_even_units_beside_the_embedding(tmp_path: Path) -> No
 def test_a_callable_is_built_without_memory_and_its_forward_is_counted() -> None:
     told = Plan(model="hybrid_model:build", loss="hybrid_model:loss", wrap="superblock")
     found = resolve_model_size(told, place(HERE))
-    assert (found.model.params, found.model.trainable) == (5_868_464, 5_868_464)
-    assert {name: len(one.units) for name, one in found.wraps.items()} == {"superblock": 2, "layer": 8}
-    assert found.model.units[0].params == sum(one.params for one in found.wraps["layer"].units[:4])
-    assert found.model.root.params == 256 * 256 + 256  # the tied embedding once, and the last norm
-    assert found.counted is not None
+    assert (found.model.params, found.model.trainable_params) == (5_868_464, 5_868_464)
+    assert {name: len(one.wrap_units) for name, one in found.models_by_wrap.items()} == {"superblock": 2, "layer": 8}
+    assert found.model.wrap_units[0].params == sum(one.params for one in found.models_by_wrap["layer"].wrap_units[:4])
+    assert found.model.root_unit.params == 256 * 256 + 256  # the tied embedding once, and the last norm
+    assert found.traced_activations is not None
     # The residual stream alone: its input to each of 16 norms and what each norm makes of it, in fp32.
-    assert found.counted.per_sample > 2 * 16 * 64 * 256 * 4
-    assert found.counted.source == "counted"
+    assert found.traced_activations.per_sample > 2 * 16 * 64 * 256 * 4
+    assert found.traced_activations.source == "counted"
 
 
 @pytest.mark.long
@@ -198,7 +198,7 @@ def test_a_failed_ranks_error_is_shown_instead_of_torchruns(tmp_path: Path) -> N
 def test_a_program_that_does_not_end_is_ended_where_its_time_is_over(tmp_path: Path) -> None:
     (tmp_path / "python").write_text("#!/bin/sh\nexec sleep 600\n")
     (tmp_path / "python").chmod(0o755)
-    slow = ModelContext(str(tmp_path), str(tmp_path / "python"), dict(os.environ), within_s=0.1)
+    slow = ModelContext(str(tmp_path), str(tmp_path / "python"), dict(os.environ), timeout_s=0.1)
     with pytest.raises(ZrunError, match="did not finish within"):
         resolve_model_size(Plan(model="train:build"), slow)
 
@@ -221,5 +221,5 @@ def test_incidents_give_medians_once_there_are_three(tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     broken.write_text('{"incidents": 3}')
     found = read_run_history([few, broken, verdict("b", (3.0, 5.0), (9.0, 40.0))])
-    assert (found.incidents, found.restart_s) == (4, 5.0)
+    assert (found.incident_count, found.restart_s) == (4, 5.0)
     assert found.detection_s == pytest.approx(1.6)

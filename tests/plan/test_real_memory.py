@@ -54,12 +54,12 @@ def compare(ranks: int, wrap: str, micro_batch: int, strategies: list[str]) -> N
     habits = TrainingOptions(optimizer="loop")  # torch's AdamW takes foreach on CUDA only
     for name, real in trained(ranks, wrap, micro_batch, strategies).items():
         strategy = STRATEGIES[CALLED[name]]
-        group = (ranks // 2 if strategy.grouped else ranks) if strategy.optimizer else 1
+        group = (ranks // 2 if strategy.shards_within_groups else ranks) if strategy.shards_optimizer else 1
         choice = Choice(strategy, group)
         state = estimate_persistent(choice, model.model, made)
         for part in ("parameters", "gradients", "optimizer"):
             assert getattr(state, part) == pytest.approx(real[part], rel=0.1), (name, part)
-        high = estimate_peak(choice, model.model, made, habits, model.counted, micro_batch).total
+        high = estimate_peak(choice, model.model, made, habits, model.traced_activations, micro_batch).total
         assert high == pytest.approx(real["peak"], rel=0.25), (name, high / real["peak"])
 
 

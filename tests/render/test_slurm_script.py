@@ -18,7 +18,9 @@ from zrun.spec.job import Checkpoint, JobSpec, Placement, Preempt, Resources, Sl
 def made(*options: str, folder: str = "/shared/llama", **fields: object) -> RenderResult:
     spec = JobSpec(name="gpt2", run=["train.py"], **fields)  # type: ignore[arg-type]
     return render(
-        RenderRequest(spec, Path(folder) / "job.yaml", "/opt/zrun/bin/zrun", ("--set", "seed=1"), options=options)
+        RenderRequest(
+            spec, Path(folder) / "job.yaml", "/opt/zrun/bin/zrun", ("--set", "seed=1"), scheduler_options=options
+        )
     )
 
 

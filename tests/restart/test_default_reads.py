@@ -38,6 +38,6 @@ def test_a_caught_error_costs_no_read_and_no_scan_and_a_fatal_one_names_the_samp
     assert (data.reads.value, scans) == (12, [])
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
 
-    samples.investigate([caught.value])
+    samples.run_deferred_tasks([caught.value])
     assert samples.describe([caught.value])["failed_read"]["index"] == 5
     assert scans == [1]

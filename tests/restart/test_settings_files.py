@@ -29,7 +29,7 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
         path.write_bytes({"weights.pt": b"\0", "large.json": b"1" * (2 << 20)}.get(path.name, b"1"))
     rank, done = RankContext(0, 1, 1, RankSettings()), []
     install(rank, "settings-files")
-    rank.heartbeat = SimpleNamespace(completed=done.__len__)
+    rank.heartbeat = SimpleNamespace(completed_step=done.__len__)
     monkeypatch.setattr(
         sources, "_on_first_rank", [sources.Sources(place := record.locate(tmp_path / "run", 0), named)]
     )
@@ -47,7 +47,7 @@ def test_settings_are_small_text_files_that_are_read_before_training_and_never_w
     monkeypatch.setattr(sources, "_on_any_rank", [])
     for name in (*settings, *others, "late.json"):
         Path(name).write_text("edited")
-    assert sources.Sources(place).edited() == list(record.digests(settings))
+    assert sources.Sources(place).detect_edited_files() == list(record.hash_files(settings))
     assert [file for file, digest in record.read(place).items() if digest == record.OUTPUT] == [str(tmp_path / "conf")]
 
 
@@ -56,10 +56,10 @@ def test_a_file_that_another_rank_rewrites_is_not_edited(tmp_path, monkeypatch):
     first, other = (sources.Sources(record.locate(tmp_path / "run", rank)) for rank in (0, 1))
     for name in ("settings.json", "status.json"):
         Path(name).write_text("1")
-        first.read(name)
+        first.note_file_read(name)
         Path(name).write_text("2")
-    other.written("status.json")
-    assert first.edited() == [str(tmp_path / "settings.json")]
+    other.note_file_written("status.json")
+    assert first.detect_edited_files() == [str(tmp_path / "settings.json")]
 
 
 def test_a_data_set_does_not_hide_the_settings_that_are_read_after_it(tmp_path, monkeypatch):
@@ -67,7 +67,7 @@ def test_a_data_set_does_not_hide_the_settings_that_are_read_after_it(tmp_path, 
     watched = sources.Sources(place := record.locate(tmp_path / "run", 0))
     for name in (*(f"{number}.txt" for number in range(200)), "settings.yaml"):
         Path(name).write_text("1")
-        watched.read(name)
+        watched.note_file_read(name)
     assert len(record.read(place)) == 65
     assert str(tmp_path / "settings.yaml") in record.read(place)
 
@@ -75,11 +75,11 @@ def test_a_data_set_does_not_hide_the_settings_that_are_read_after_it(tmp_path, 
 def test_a_new_log_that_the_script_also_reads_is_a_result(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     watched = sources.Sources(record.locate(tmp_path / "run", 0), marks_new_files=True)
-    watched.written("train.log")
+    watched.note_file_written("train.log")
     with Path("train.log").open("w", buffering=1) as log:
-        watched.read("train.log")
+        watched.note_file_read("train.log")
         log.write("step 1\n")
-    assert watched.edited() == []
+    assert watched.detect_edited_files() == []
     assert list(describe_results(RunFolder(tmp_path / "run"))) == [str(tmp_path / "train.log")]
 
 
@@ -93,9 +93,9 @@ def test_a_stalled_run_directory_does_not_block_the_script(tmp_path, monkeypatch
     os.mkfifo(stalled)  # opening it blocks until there is a reader
     Path("settings.json").write_text("1")
 
-    watched.written("first.txt")
-    watched.written("second.txt")
-    watched.read("settings.json")
+    watched.note_file_written("first.txt")
+    watched.note_file_written("second.txt")
+    watched.note_file_read("settings.json")
     assert not place.exists()
 
     assert stalled.read_text() == str(tmp_path / "first.txt")

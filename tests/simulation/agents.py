@@ -114,7 +114,7 @@ class Agent:
             return
         self.serial += 1
         self.reach.tick(self.world.now)
-        self.reach.sent(self.serial)
+        self.reach.record_report_sent(self.serial)
         training = self.training
         told = Report(
             self.name,
@@ -132,7 +132,7 @@ class Agent:
             self.port if self.hosts else 0,
             None if self.leaving_at is None else max(0.0, self.leaving_at - self.world.now),
             self.common,
-            self.reach.quiet_s,
+            self.reach.since_contact_s,
             self.world.now - training.stepped_at if training else math.inf,
             MemoryCopy(training.step, 8) if self.world.snapshots and training and self.doing is Doing.IDLE else None,
             self.persisted,
@@ -155,7 +155,7 @@ class Agent:
             return
         self.reach.tick(self.world.now)
         if boot == self.boot:
-            self.reach.acked(acked)
+            self.reach.record_ack(acked)
         if order is None or serial < self.order_serial:
             return
         late = self.reach.too_late(self.world.lease_s) and not self.world.bugs.late_orders_obeyed
@@ -345,18 +345,18 @@ class Agent:
         if not self.world.alive.get(self.name) and self.doing is not Doing.STARTING:
             return
         others = [peer.node for peer in plan.peers if peer.node != self.name]
-        if self.world.udp and self.reach.quiet_s >= DOUBT * self.world.lease_s:
+        if self.world.udp and self.reach.since_contact_s >= DOUBT * self.world.lease_s:
             for peer in [self.peers[name] for name in others]:
                 there = peer.up and peer.attempt == self.attempt and peer.doing is not Doing.IDLE
                 if there and not peer.paused and self.world.together(self.name, peer.name):
-                    self.reach.answered("job", peer.name, peer.reach.quiet_s, self.world.lease_s)
+                    self.reach.record_peer_reply("job", peer.name, peer.reach.since_contact_s, self.world.lease_s)
         asked = others if plan.lease is Lease.SHARED else []
         training, ignored = self.training, self.world.bugs.progress_ignored
         joint_at = training.stepped_at - STEP_S if training and not ignored else -math.inf
         self.guard = guard or LeaseGuard(self.world.now, self.world.lease_s)
         self.guard.agent_seen(self.world.now, self.reach.lease_began("job", asked, self.world.lease_s, joint_at))
         judged = self.reach.assess("job", asked, self.world.lease_s, joint_at)
-        if judged.reading is Connectivity.CUT_OFF:
+        if judged.connectivity is Connectivity.CUT_OFF:
             self.world.tell(f"{self.name}: cut off ({judged.why}), ends its own workers")
             self.world.stopped_themselves += 1
             self.end()

@@ -200,7 +200,7 @@ class Coordinator:
         def fire() -> None:
             if self._postponed(fire):
                 return
-            if not self.up or life != self.restarts or self.job.over or self.machine.deadline() != due:
+            if not self.up or life != self.restarts or self.job.has_ended or self.machine.deadline() != due:
                 return
             self.emit(TimerFired())
             if self.machine.deadline() <= due:
@@ -236,7 +236,7 @@ class Coordinator:
     def receive(self, report: Report) -> None:
         if self._postponed(partial(self.receive, report)):
             return
-        if not self.up or (self.job.over and report.doing is Doing.IDLE):
+        if not self.up or (self.job.has_ended and report.doing is Doing.IDLE):
             return
         seen = self.table.get(report.node)
         if seen is not None and seen.report.boot == report.boot and report.serial <= seen.report.serial:
@@ -289,7 +289,7 @@ class Coordinator:
             self.emit(seen.told)
 
     def _progress(self) -> None:
-        current = self.job.current
+        current = self.job.latest_attempt
         if current is None:
             return
         reports = [self.table[n].report for n in current.nodes if n in self.table]
@@ -312,7 +312,7 @@ class Coordinator:
     # -- time
 
     def _sweep(self, life: int) -> None:
-        if not self.up or life != self.restarts or self.job.over or self._postponed(partial(self._sweep, life)):
+        if not self.up or life != self.restarts or self.job.has_ended or self._postponed(partial(self._sweep, life)):
             return
         self._review_leases()
         for node in sorted(set(self.job.nodes) | set(self.table)):
@@ -325,7 +325,7 @@ class Coordinator:
 
     def _review_leases(self) -> None:
         """As the real coordinator does it."""
-        current, now = self.job.current, self.world.now
+        current, now = self.job.latest_attempt, self.world.now
         if current is None or current.down or len(current.assignments) == 1:
             return
         absent = [one for one in map(self._absence, current.nodes) if one is not None]
@@ -345,7 +345,7 @@ class Coordinator:
     def _absence(self, node: str) -> leases.Absence | None:
         seen, now, lost = self.table.get(node), self.world.now, nodes.is_lost(self.job, self.job.nodes[node])
         if seen is None:
-            return leases.Absence(node, -math.inf, lost=lost)
+            return leases.Absence(node, -math.inf, is_declared_lost=lost)
         if seen.died is None and not self.agents[node].up and not self.world.is_cut(node):
             seen.died = now
         if now - seen.heard >= leases.ABSENT * self.world.lease_s:
@@ -368,7 +368,7 @@ class Coordinator:
 
     def _meant(self, node: str) -> Silence:
         """As the real coordinator asks it."""
-        assigned = self.job.current.nodes if self.job.current is not None else ()
+        assigned = self.job.latest_attempt.nodes if self.job.latest_attempt is not None else ()
         if node not in assigned or len(assigned) == 1:
             return Silence.LOST
         others = [self.table[name] for name in assigned if name != node and name in self.table]
@@ -379,7 +379,7 @@ class Coordinator:
         return Silence.UNCLEAR if meant is Silence.TOGETHER and stalled_peer else meant
 
     def _judge_hangs(self) -> None:
-        current = self.job.current
+        current = self.job.latest_attempt
         if current is None or self.job.stage not in TRAINING | LEAVING:
             self.suspected = False
             return

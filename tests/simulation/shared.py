@@ -13,7 +13,7 @@ import msgspec
 from tests.simulation.loggers import make_log
 from tests.simulation.world import BrokenInvariantError
 
-from zrun.coordinator.api.agents import handle_frame, join, leave
+from zrun.coordinator.api.agents import handle_frame, register_connection, unregister_connection
 from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import send_command, submit_job
@@ -73,7 +73,7 @@ class Node:
             self.lives, self.serial = self.lives + 1, 0
             self.plans, self.jobs = {}, {}
         self.on = self.heard = True
-        self.link = join(self.sim.cluster, Hello(1, self.name, f"{self.name}-{self.lives}", "test"))
+        self.link = register_connection(self.sim.cluster, Hello(1, self.name, f"{self.name}-{self.lives}", "test"))
         self.link.send = lambda message: self.receive(message)  # noqa: PLW0108 - tests replace the method
 
     def receive(self, _message: object) -> None:
@@ -83,7 +83,7 @@ class Node:
         """Nothing goes through any more; `noticed`: its connection ends."""
         self.heard = False
         if noticed:
-            leave(self.sim.cluster, self.link, "its connection ended")
+            unregister_connection(self.sim.cluster, self.link, "its connection ended")
 
     def dies(self, *, noticed: bool = True) -> None:
         """Power is lost."""
@@ -99,7 +99,7 @@ class Node:
                 for job in [job for job, plan in self.plans.items() if plan.lease is not Lease.NONE]:
                     self._idle(job, self.plans[job].attempt)
             return
-        book = self.sim.cluster.book.nodes.get(self.name)
+        book = self.sim.cluster.order_book.nodes.get(self.name)
         orders = dict(book.jobs) if book is not None and book.boot == self.link.boot else {}
         for job, order in orders.items() if self.obeys else ():
             self._obey(job, order)
@@ -187,7 +187,7 @@ class SimulatedCluster:
         self.cluster = Cluster(
             self.journal, self.file_writer, MachineClock(begin, lambda: self.now), SilenceClock(), make_log()
         )
-        self.cluster.wall = lambda: self.wall
+        self.cluster.wall_clock = lambda: self.wall
         self.sweep = Sweep(self.cluster, lambda: self.now, lambda: self.wall, lambda: self.now)
         for entry in self.journal.entries:
             self.cluster.replay(entry)
@@ -212,7 +212,7 @@ class SimulatedCluster:
         self.commit()
 
     def commit(self) -> None:
-        self.cluster.committed(len(self.journal.entries))
+        self.cluster.handle_commit(len(self.journal.entries))
 
     def passes(self, seconds: float) -> None:
         for tick in range(round(seconds / SWEEP_S)):
@@ -260,13 +260,13 @@ def rows(step: int, rank: int) -> bytes:
                 pid=9,
                 phase=Phase.STEP,
                 batch=None,
-                age_s=0.0,
+                progress_age_s=0.0,
                 phase_age_s=0.0,
                 step_s=0.1,
-                coll_seq=0,
+                collectives_entered=0,
                 coll_age_s=0.0,
                 coll_op="none",
-                cpu=1.0,
+                cpu_cores_used=1.0,
                 state="R",
             )
         ]
@@ -283,16 +283,16 @@ def bad_day(sim: SimulatedCluster, seed: int, turns: int = 40) -> None:
         match chance.choice(
             ["submit", "submit", "finish", "stop", "resume", "restart", "lose", "lose", "back", "back", "leaves"]
         ):
-            case "submit" if sum(not one.state.over for one in made) < 5:
+            case "submit" if sum(not one.state.has_ended for one in made) < 5:
                 least = chance.randint(1, 2)
                 need = Resources(gpus=chance.choice([2, 4])) if chance.random() < 0.5 else Resources()
                 made.append(sim.submit(f"j{turn}", least, least + chance.randint(0, 1), resources=need))
             case "finish" if job is not None:
                 for name in sim.on(job):
                     sim.nodes[name].finishes(job.id)
-            case "stop" | "restart" as what if job is not None and not job.state.over:
+            case "stop" | "restart" as what if job is not None and not job.state.has_ended:
                 sim.tell(job, what)
-            case "resume" if job is not None and job.state.over:
+            case "resume" if job is not None and job.state.has_ended:
                 sim.tell(job, "resume")
             case "lose" if node.heard:
                 chance.choice([node.dies, node.cut])(noticed=chance.random() < 0.5)
@@ -314,11 +314,11 @@ def _come_to_their_end(sim: SimulatedCluster, made: list[JobRecord]) -> None:
             node.comes_back(rebooted=not node.on)
     for _ in range(5 * len(made) + 5):
         sim.passes(8.0)
-        if all(job.state.over for job in made):
+        if all(job.state.has_ended for job in made):
             return
         for job in made:
             for name in sim.on(job):
                 sim.nodes[name].finishes(job.id)
-    left = [f"{job.id} is {job.state.state}: {job.state.reason}" for job in made if not job.state.over]
+    left = [f"{job.id} is {job.state.state}: {job.state.reason}" for job in made if not job.state.has_ended]
     if left:
         raise BrokenInvariantError(f"not every job has its turn: {'; '.join(left)}")

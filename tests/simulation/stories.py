@@ -83,7 +83,7 @@ def _play(world: World, make: Callable[[JobId], JobMachine], plot: Plot) -> Job:
         what = world.chance.choice(["stop", "stop_now", "preempt", "restart", "restart", "save"])
         world.after(world.chance.random() * TROUBLE_S, partial(_command, coordinator, what))
     world.after(2 * TROUBLE_S, lambda: setattr(world, "network", CALM))
-    world.run(lambda: coordinator.up and coordinator.job.over, LIMIT_S + 10 * plot.lease_s)
+    world.run(lambda: coordinator.up and coordinator.job.has_ended, LIMIT_S + 10 * plot.lease_s)
     check_ending(world, coordinator)
     return coordinator.job
 
@@ -112,7 +112,7 @@ def _spec(world: World, nodes: int, plot: Plot) -> JobSpec:
 
 
 def _command(coordinator: Coordinator, what: str) -> None:
-    if coordinator.up and not coordinator.job.over:
+    if coordinator.up and not coordinator.job.has_ended:
         coordinator.emit(Command(what, "a person"))
 
 
@@ -152,7 +152,7 @@ def _trouble(world: World, coordinator: Coordinator, kind: str) -> None:
         case "split":
             _split(world, coordinator)
         case "far side":
-            world.isolate(coordinator.job.current.nodes if coordinator.job.current else (), 20.0)
+            world.isolate(coordinator.job.latest_attempt.nodes if coordinator.job.latest_attempt else (), 20.0)
         case "leave":
             _leave(world, [agent])
         case "all leave":

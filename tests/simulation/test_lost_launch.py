@@ -171,7 +171,7 @@ def launch_again(coordinator: Coordinator, allocation: str) -> None:
 def finish(coordinator: Coordinator, since: int) -> list[JobState]:
     """Run the job, and return how it has ended after the first `since` events. A command exits at the first end."""
     world = coordinator.world
-    world.run(lambda: coordinator.up and coordinator.job.over, world.now + 120.0)  # less than the backoff
+    world.run(lambda: coordinator.up and coordinator.job.has_ended, world.now + 120.0)  # less than the backoff
     check_ending(world, coordinator)
     actions = [action for *_, answer in coordinator.journal[since:] for action in answer]
     return [action.state for action in actions if isinstance(action, FinishJob)]

@@ -21,7 +21,7 @@ def test_a_pause_costs_no_attempt(sample, kind):
 @pytest.mark.parametrize("plot", [MIXED, CUT], ids=["mixed", "cut"])
 def test_attempts_never_overlap(sample, plot):
     for seed in sample(range(60)):
-        assert play(seed, plot=plot)[0].over
+        assert play(seed, plot=plot)[0].has_ended
 
 
 def test_a_shim_that_ignores_the_lease_is_caught():

@@ -36,7 +36,7 @@ def test_the_simulation_detects_a_finished_job_that_trusts_stale_node_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def untold(_cluster: Cluster, job: JobRecord) -> None:
-        job.offers.clear()
+        job.allocated_nodes.clear()
 
     monkeypatch.setattr(Cluster, "revoke_all_nodes", untold)
     with pytest.raises(BrokenInvariantError, match="side by side"):

@@ -51,7 +51,7 @@ def test_a_node_whose_agent_is_proved_dead_is_replaced_long_before_its_lease_end
 def test_attempts_never_overlap_when_silences_and_faults_mix(sample, seeds, lease_s, udp):
     plot = Plot(troubles=(*ANYTHING, "agent gone", *SILENCES * 2, "long route"), lease_s=lease_s, udp=udp)
     for seed in sample(seeds):
-        assert play(seed, plot=plot)[0].over
+        assert play(seed, plot=plot)[0].has_ended
 
 
 def test_a_coordinator_that_ignores_the_progress_of_the_ranks_is_caught(monkeypatch):

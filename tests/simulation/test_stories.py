@@ -113,9 +113,15 @@ LEAVING = Plot(CALM, ("all leave",), 1, nodes=3, least=3, spares=0, commands=Fal
 def unsaved(bugs: Bugs | None = None) -> list[str]:
     """What was said of preempted jobs that lost steps."""
     jobs = [play(seed, bugs, plot=LEAVING)[0] for seed in range(80)]
-    over = [job for job in jobs if job.state is JobState.PREEMPTED and job.current and job.current.started_at]
+    over = [
+        job for job in jobs if job.state is JobState.PREEMPTED and job.latest_attempt and job.latest_attempt.started_at
+    ]
     assert over
-    return [job.reason for job in over if job.current and job.current.completed > max(c.step for c in job.checkpoints)]
+    return [
+        job.reason
+        for job in over
+        if job.latest_attempt and job.latest_attempt.completed > max(c.step for c in job.checkpoints)
+    ]
 
 
 def test_a_job_whose_nodes_all_leave_in_time_has_saved_its_last_step() -> None:
@@ -158,7 +164,7 @@ def test_missing_an_agent_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
     honest = faults.check_member
 
     def blind(turn: Any, node: Any) -> None:
-        assignment = turn.job.current.assignment_of(node.name) if turn.job.current else None
+        assignment = turn.job.latest_attempt.assignment_of(node.name) if turn.job.latest_attempt else None
         if assignment is None or assignment.boot == node.boot:
             honest(turn, node)
 

@@ -8,7 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.errors import SpecError
-from zrun.core.strings.secret_references import hide, reveal, reveal_variables, reveal_words
+from zrun.core.strings.secret_references import (
+    replace_secrets_with_references,
+    resolve_secret_references,
+    reveal_variables,
+    reveal_words,
+)
 from zrun.render import slurm
 from zrun.render.target import RenderRequest
 from zrun.spec.job import spec_to_dict
@@ -77,6 +82,6 @@ def test_an_error_shows_no_part_of_a_value(tmp_path, length):
 def test_hiding_is_undone_exactly_and_can_be_repeated(values, data):
     secrets = dict(zip(("abab", "B"), values, strict=True))
     text = "".join(data.draw(st.lists(st.sampled_from([*values, "a", "=", " "]))))
-    hidden = hide(text, secrets)
-    assert reveal(hidden, secrets) == text
-    assert reveal(hide(hidden, secrets), secrets) == text
+    hidden = replace_secrets_with_references(text, secrets)
+    assert resolve_secret_references(hidden, secrets) == text
+    assert resolve_secret_references(replace_secrets_with_references(hidden, secrets), secrets) == text

@@ -74,7 +74,7 @@ def test_schema_and_parser_refuse_the_same(tmp_path: Path, lines: str) -> None:
 
 def test_the_table_covers_every_attribute_of_the_job() -> None:
     def attributes(block: Block) -> set[str]:
-        return {name for one in block.fields for name in one.targets}
+        return {name for one in block.fields for name in one.attribute_names}
 
     assert attributes(JOB) | {"allow_changed", "torchrun", "active_python"} == set(JobSpec.__struct_fields__)
     for one in JOB.fields:

@@ -85,13 +85,13 @@ def test_sizes_are_shown_in_the_shortest_form() -> None:
 
 
 def test_a_cadence_is_steps_or_time() -> None:
-    assert units.cadence("500 steps") == (500, None)
-    assert units.cadence("1 step") == (1, None)
-    assert units.cadence("10m") == (None, 600.0)
-    assert units.cadence("500") == (500, None)
+    assert units.parse_steps_or_duration("500 steps") == (500, None)
+    assert units.parse_steps_or_duration("1 step") == (1, None)
+    assert units.parse_steps_or_duration("10m") == (None, 600.0)
+    assert units.parse_steps_or_duration("500") == (500, None)
     for text in ("0 steps", "0s", "steps"):
         with pytest.raises(Wrong):
-            units.cadence(text)
+            units.parse_steps_or_duration(text)
 
 
 def test_nodes_are_a_number_or_a_range() -> None:

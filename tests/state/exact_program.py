@@ -176,7 +176,7 @@ def resharded(folder: Path, rank: int, world: int) -> dict[str, bool]:
     at = folder / "zero3-2/step-000004"
     manifest = Manifest.from_json((at / "manifest.json").read_text())
     with CheckpointReader(at, manifest, 0, 1) as source:
-        whole = {name: source.whole(name) for name in manifest.tensors}
+        whole = {name: source.read_whole_tensor(name) for name in manifest.tensors}
     equal = True
     for name, parameter in run.model.named_parameters():
         moment = run.optimizer.state[parameter]["exp_avg"]

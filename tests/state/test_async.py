@@ -91,12 +91,12 @@ def test_training_continues_and_what_it_changes_is_not_in_the_save(job: Job, gat
     with torch.no_grad():
         job.model.weight.add_(1.0)
     state["seen"].append(2)
-    assert (job.made.in_flight, job.made.wait(0.05), job.ends, scan(job.folder)) == (1, False, [], [])
+    assert (job.made.in_flight_step, job.made.wait(0.05), job.ends, scan(job.folder)) == (1, False, [], [])
     gate.open.set()
-    saved = job.made.settle()
+    saved = job.made.wait_for_result()
     assert saved is not None
     assert saved.step == 1
-    assert job.made.in_flight is None
+    assert job.made.in_flight_step is None
     assert [(end.step, end.saved, end.error) for end in job.ends] == [(1, saved, None)]
     other = nn.Linear(300, 300)
     again = Checkpointer(job.folder, job="toy-1", name="toy", attempt=2, rank=0, world_size=1, seed=3, warn=print)
@@ -112,10 +112,10 @@ def test_one_save_is_in_flight_at_most_and_its_copy_is_not_touched(job: Job, gat
     with pytest.raises(RuntimeError, match="step 1 is still pending"):
         job.request(2)
     gate.open.set()
-    job.made.settle()
-    assert job.made.settle() is None
+    job.made.wait_for_result()
+    assert job.made.wait_for_result() is None
     job.request(2)
-    job.made.settle()
+    job.made.wait_for_result()
     assert [found.step for found in scan(job.folder)] == [2, 1]
 
 
@@ -127,12 +127,12 @@ def test_a_failed_save_is_reported_at_once_leaves_nothing_and_the_next_one_is_ma
     assert isinstance(end.error, DiskFullError)
     assert "No space left on device at /data/x (" in str(end.error)
     with pytest.raises(DiskFullError, match="rank 0: disk full") as caught:
-        job.made.settle()
+        job.made.wait_for_result()
     assert "free up space" in caught.value.hint
     assert sorted(p.name for p in job.folder.iterdir()) == [CONTROL]
     gate.failure = None
     job.request(2)
-    job.made.settle()
+    job.made.wait_for_result()
     assert [found.step for found in scan(job.folder)] == [2]
 
 
@@ -142,14 +142,14 @@ def test_an_attempt_overtaken_while_it_writes_is_refused_at_the_commit(job: Job,
     fencing.claim(job.folder, "toy-1", 2, 0)
     gate.open.set()
     with pytest.raises(CheckpointError, match="attempt 1 is not the newest: attempt 2 has claimed"):
-        job.made.settle()
+        job.made.wait_for_result()
     assert scan(job.folder) == []
 
 
 def test_a_folder_that_a_person_removed_is_made_again_with_its_claim(job: Job) -> None:
     job.folder.rename(job.folder.with_name("elsewhere"))
     job.request(1)
-    job.made.settle()
+    job.made.wait_for_result()
     assert [found.state for found in scan(job.folder)] == ["complete"]
     assert (job.folder / CONTROL / "claim-1").read_bytes() == (
         job.folder.with_name("elsewhere") / CONTROL / "claim-1"
@@ -203,7 +203,7 @@ def test_each_os_error_is_reported_with_path_free_space_and_hint(
 
 
 def shards(**tensors: torch.Tensor) -> dict[int, Shard]:
-    return {index: Shard.whole(name, tensor) for index, (name, tensor) in enumerate(tensors.items())}
+    return {index: Shard.from_whole_tensor(name, tensor) for index, (name, tensor) in enumerate(tensors.items())}
 
 
 def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
@@ -225,7 +225,7 @@ def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
     second = buffers.copy(held)
     assert torch.equal(second[0], held[0].local)
     assert [t.data_ptr() for t in second.values() if t.numel()] == [t.data_ptr() for t in first.values() if t.numel()]
-    grown = buffers.copy(held | {9: Shard.whole("more", torch.ones(10))})
+    grown = buffers.copy(held | {9: Shard.from_whole_tensor("more", torch.ones(10))})
     assert grown[0].data_ptr() == second[0].data_ptr()
     assert size < buffers.bytes <= size + 64
     buffers.copy(shards(small=torch.ones(2)))
@@ -235,7 +235,7 @@ def test_a_copy_has_the_values_and_its_memory_is_used_again() -> None:
 def test_a_tensor_without_plain_bytes_is_refused_and_a_copy_without_memory_is_an_error() -> None:
     with pytest.raises(CheckpointError, match="make it dense"):
         StagingBuffers().copy(shards(sparse=torch.eye(3).to_sparse()))
-    huge = Shard.whole("huge", torch.ones(1).expand(1 << 46))
+    huge = Shard.from_whole_tensor("huge", torch.ones(1).expand(1 << 46))
     with pytest.raises(CheckpointError, match="cannot copy this rank's"):
         StagingBuffers().copy({0: huge})
 

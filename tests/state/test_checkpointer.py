@@ -113,8 +113,8 @@ def test_what_a_rank_is_loading_is_not_pruned_by_anybody(folder: Folder) -> None
         assert commit.prune(folder.path, 1, None, None) == [2]
         # A name that is needed is taken all the same; who reads goes on reading the old bytes.
         commit.discard(folder.path, one.path)
-        assert source.whole("model/0.weight").numel()
-    commit.sweep(folder.path, 2)
+        assert source.read_whole_tensor("model/0.weight").numel()
+    commit.delete_leftovers(folder.path, 2)
     assert not list((folder.path / CONTROL / "trash").iterdir())
 
 

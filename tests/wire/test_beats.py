@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from zrun.core.errors import ProtocolError
 from zrun.core.ipc.meetings import MeetingPosition
-from zrun.wire.beats import JobBeat, VitalsBeat, decode_report, join, rows_in, split_report, unpack
+from zrun.wire.beats import JobBeat, VitalsBeat, apply_beat, decode_report, rows_in, split_report, unpack
 from zrun.wire.frames import UpReader, decode_beat, decode_up, encode
 from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, NodeReport, Vitals
 from zrun.wire.usage import NodeUsage
@@ -62,7 +62,7 @@ def test_any_sequence_of_reports_decodes_correctly(first: NodeReport, second: No
     before = reader.read(encode(first))
     assert isinstance(before, NodeReport)
     after = reader.read(encode(second))
-    assert (join(before, unpack(after)) if isinstance(after, bytes) else after) == second
+    assert (apply_beat(before, unpack(after)) if isinstance(after, bytes) else after) == second
 
 
 @pytest.mark.parametrize("name", JobBeat.__struct_fields__)

@@ -312,7 +312,7 @@ def test_a_full_disk_loses_a_stack_but_not_the_heartbeat(stage: Stage) -> None:
     until("the script waits", lambda: (stage.logs / "rank-0.out").exists() and stage.out())
     process.send_signal(signal.SIGRTMIN + 4)
     asked = time.monotonic() + 0.5
-    until("a later beat", lambda: stage.heartbeat().read().beat_at > asked, 10)
+    until("a later beat", lambda: stage.heartbeat().read().watcher_ran_at > asked, 10)
 
 
 @pytest.mark.long
@@ -395,7 +395,10 @@ def test_steps_are_counted_without_a_session_and_marked_in_both_streams(stage: S
     stage.script(TRAIN)
     assert stage.run("train.py") == 0
     state = stage.heartbeat().read()
-    assert (state.completed, state.step) == (5, 5)  # while it ran the heartbeat was a step ahead; the script has ended
+    assert (state.completed_step, state.step) == (
+        5,
+        5,
+    )  # while it ran the heartbeat was a step ahead; the script has ended
     assert Flag.STOPS_AT_STEP not in state.flags
     for raw, word in ((stage.out(), "after"), (stage.err(), "err")):
         clean, marks = strip_marks(raw.encode())
@@ -437,7 +440,7 @@ def test_output_after_an_update_in_a_loader_loop_belongs_to_that_step(stage: Sta
     assert reported[0] == (None, "begins 1")
     assert [text for at, text in reported[1:] if not text.endswith(f" {at}")] == []
     assert len(reported) == 14
-    assert stage.heartbeat().read().completed == 6
+    assert stage.heartbeat().read().completed_step == 6
     assert stage.notes("last-words")[-1]["step"] == 6
 
 
@@ -454,7 +457,7 @@ def test_a_loop_over_a_loader_that_has_ended_has_made_no_step_more_than_it_made(
     stage.script(EPOCHS.rpartition("raise ")[0])
     assert stage.run("train.py") == 0
     state = stage.heartbeat().read()
-    assert (state.phase, state.completed, state.step) == (Phase.DONE, 6, 6)
+    assert (state.phase, state.completed_step, state.step) == (Phase.DONE, 6, 6)
 
 
 @pytest.mark.long
@@ -474,7 +477,7 @@ def test_a_zero_redundancy_step_counts_once(stage: Stage) -> None:
         """
     )
     assert stage.run("train.py") == 0, stage.story()
-    assert stage.heartbeat().read().completed == 4
+    assert stage.heartbeat().read().completed_step == 4
 
 
 LOADERS = """

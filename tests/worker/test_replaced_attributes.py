@@ -90,7 +90,7 @@ def test_with_all_hooks_off_nothing_is_replaced_and_a_session_still_trains(make_
     assert (found["declared"], found["undeclared"], found["optimizer"], found["kernel"]) == ([], [], 0, False)
     assert found["unseen"]
     assert Flag.REPLACED not in stage.heartbeat().read().flags
-    assert stage.heartbeat().read().completed == 2
+    assert stage.heartbeat().read().completed_step == 2
     assert "hangs are not detected" in stage.notes("warning")[0]["message"]
 
 

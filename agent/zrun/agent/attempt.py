@@ -68,7 +68,7 @@ class Attempt:
     ) -> None:
         self.paths = paths
         self.ranks = ranks
-        self.disks = _output_dirs(paths, spec)
+        self.output_dirs = _output_dirs(paths, spec)
         """The directories that the ranks write to, whose disks may fill up or stall."""
 
         # A rank's steps can also be read from its printed lines: the logs feed `steps`, and the monitor reads it.
@@ -84,14 +84,14 @@ class Attempt:
         cap_bytes = cap_per_rank(spec.logs.max_size_bytes, world)
         self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps=steps, storage=storage.thread)
         self._storage = storage
-        self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.disks)
+        self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.output_dirs)
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
 
-        self.memory = MemoryWatch(time.time())
+        self.oom_watch = MemoryWatch(time.time())
         """Tells whether the kernel's OOM killer has killed a process."""
-        self.growth = GrowthMonitor(paths.node, spec.max_duration_s, warn)
+        self.growth_monitor = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         """Looks for leaks of memory, open files and /dev/shm."""
-        self.stack_sampler = StackSampler(spec, lambda: self.watched, self.targets)
+        self.stack_sampler = StackSampler(spec, lambda: self.reported_heartbeats, self.prepare_dump_targets)
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
         """Serves the requests of `zrun profile`."""
         self._redactor = redactor
@@ -129,12 +129,12 @@ class Attempt:
         self.stack_sampler.close()
         asyncio.get_running_loop().remove_reader(self._wake)
         self._wake.close()
-        self.growth.close()
+        self.growth_monitor.close()
         self.heartbeats.close()
         self.keep_groups([])
         self.logs.close()
 
-    def clear(self) -> None:
+    def delete_raw_files(self) -> None:
         """Delete the ranks' raw, unredacted files. Call only after every process has exited."""
         self.logs.remove_drained()
         self._storage.post(partial(remove_raw_files, self.paths, self._logged_ranks, self._redactor()))
@@ -142,7 +142,7 @@ class Attempt:
     # --- ranks that the script starts
 
     @property
-    def watched(self) -> HeartbeatMonitor:
+    def reported_heartbeats(self) -> HeartbeatMonitor:
         """The monitor of the ranks whose progress the agent reports.
 
         That is normally `heartbeats`, which follows the processes that run the script. If the script starts a process
@@ -191,8 +191,8 @@ class Attempt:
     def sample(self, living: Sequence[WorkerRecord]) -> None:
         """Sample the process state and memory use of the live ranks."""
         pids = {worker.rank: worker.pid for worker in living}
-        self.watched.sample(pids, time.monotonic())
-        self.memory.sample(pids, time.time())
+        self.reported_heartbeats.sample(pids, time.monotonic())
+        self.oom_watch.sample(pids, time.time())
         self.stack_sampler.resample_suspects(living)
         self.stack_sampler.watch_start(living, has_spawned_group=bool(self.reported_group))
 
@@ -207,30 +207,30 @@ class Attempt:
         if event.get("kind") != RankEventKind.ERROR_REPORT:
             return {}
         child_died = CHILD_KILLED.search(str(event.get("message"))) or LOADER_GONE.search(str(event.get("traceback")))
-        oom = bool(child_died) and self.memory.killed(rank, float(event.get("at") or 0.0), time.time())
-        places = [*self.disks, *map(Path, event.get("written_folders", ()))]
+        oom = bool(child_died) and self.oom_watch.consume_oom_kill(rank, float(event.get("at") or 0.0), time.time())
+        places = [*self.output_dirs, *map(Path, event.get("written_folders", ()))]
         disks = full_disks(places, event.get("file_without_space"))
-        return {"oom": oom, "full_disks": disks, "shortages": self.growth.shortages(rank)}
+        return {"oom": oom, "full_disks": disks, "shortages": self.growth_monitor.shortages(rank)}
 
     def write_order(self, ask: StopProposal, within_s: float, why: str) -> None:
         """Write a request to stop or save into every rank's heartbeat block."""
         self.heartbeats.write_order(ask, time.time() + within_s, why)
 
     def _request_profile(self, rank: int, request: int) -> None:
-        self.watched.request_profile(rank, request)
+        self.reported_heartbeats.request_profile(rank, request)
 
     # --- evidence
 
-    def targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
+    def prepare_dump_targets(self, workers: Iterable[WorkerRecord]) -> list[DumpTarget]:
         """Prepare for a dump of these ranks' stacks, and return what is needed to take each."""
         # Polling brings the ranks' last lines up to date. The work of dumping must not count as their activity.
         self.logs.poll()
-        self.watched.activity.expect_dumps(time.monotonic())
+        self.reported_heartbeats.activity.expect_dumps(time.monotonic())
         return [
             DumpTarget(
                 worker,
                 self.paths.spool_dir / f"rank-{worker.rank}.stacks",
-                self.watched.ring(worker.rank),  # its recent collectives
+                self.reported_heartbeats.recent_collectives(worker.rank),  # its recent collectives
                 worker.last_lines or self.logs.last_lines(worker.rank),
             )
             for worker in workers
@@ -238,7 +238,7 @@ class Attempt:
 
     async def collect_diagnostics(self, wanted: Iterable[WorkerRecord], into: Path, node: str) -> TakenStacks:
         """Write stacks and flight recorder dumps to `into` and return the stacks by rank. Raises OSError."""
-        targets = self.targets(wanted)
+        targets = self.prepare_dump_targets(wanted)
         now = time.monotonic()
         workers = {target.worker.rank: target.worker for target in targets}
         responsive = {rank: worker.pid for rank, worker in workers.items() if worker.pid and worker.is_responsive(now)}
@@ -248,7 +248,7 @@ class Attempt:
             stacks, _ = await asyncio.gather(
                 monitor_stacks.collect(targets, staging, node, now, self._redactor()),
                 flight_recorder.collect(
-                    self.watched,
+                    self.reported_heartbeats,
                     responsive,
                     self.paths.spool_dir,
                     staging,
@@ -260,7 +260,7 @@ class Attempt:
 
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
         # The monitor uses each rank's `own` stack, without those of its loader's workers, to tell whether it works.
-        self.watched.stack_activity.record(stacks.own, self.watched.read(), time.monotonic())
+        self.reported_heartbeats.stack_activity.record(stacks.own, self.reported_heartbeats.read(), time.monotonic())
         return stacks
 
 

@@ -35,9 +35,9 @@ class AgentConfig:
     """Exit with PREEMPTED after SIGTERM, so that the scheduler starts a replacement agent."""
     own_env: bool = False
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
-    refer: tuple[str, int] | None = None
+    referral_address: tuple[str, int] | None = None
     """The host and port on which, between attempts, the agent tells joining nodes where the coordinator is."""
-    starter: ShimStarter = start_shim
+    shim_starter: ShimStarter = start_shim
 
     def address(self) -> str:
         """Return the coordinator's address. Raises OSError or ValueError while it is unknown."""
@@ -45,9 +45,9 @@ class AgentConfig:
             return self.url
         if self.run_dir is None:
             raise ValueError("no coordinator address was given")
-        return str(json.loads(RunFolder(self.run_dir).coordinator.read_text())["address"])
+        return str(json.loads(RunFolder(self.run_dir).coordinator_address_file.read_text())["address"])
 
-    def alone(self) -> bool:
+    def is_only_node(self) -> bool:
         """Whether no other node can ever join: the coordinator is embedded and its job has one node and no spares."""
         spec = read_json(RunFolder(self.run_dir).spec_json) if self.run_dir is not None else {}
         return spec.get("nodes_max") == 1 and spec.get("placement", {}).get("spares") == 0

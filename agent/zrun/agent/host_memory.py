@@ -55,7 +55,7 @@ class HostMemory:
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
-        self.zruns = ZrunMemory()
+        self.held_by_zrun = ZrunMemory()
         """zrun's own total, which the leak detector must not count as the job's."""
         self._warn = warn
         self._budget = MemoryBudget()
@@ -79,7 +79,7 @@ class HostMemory:
         self._freeing: asyncio.Task[None] | None = None
 
     def limit(self, use: Use) -> int:
-        return self._limits.allowed.get(use, 0)
+        return self._limits.allowed_bytes.get(use, 0)
 
     def is_freeing(self, use: Use) -> bool:
         return use in self._limits.given_up
@@ -133,11 +133,11 @@ class HostMemory:
         for part, use in _USES_IN_RANKS.items():
             attempt.heartbeats.limit_memory(part, self.limit(use), wanted=use in self._limits.given_up)
         # The script's own save may gather the whole state on this node. Tell the ranks how much room it has.
-        attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.for_state, wanted=False)
+        attempt.heartbeats.limit_memory(RankMemory.CONSOLIDATED, self._limits.max_save_bytes, wanted=False)
 
     def _watch_setup(self, state: NodeState) -> None:
         """Record the ranks' memory before their first step, for which a restart will need room again."""
-        for worker in state.record.living:
+        for worker in state.record.living_workers:
             heartbeat = worker.heartbeat
             if heartbeat is not None and not heartbeat.step and heartbeat.phase in (Phase.BOOT, Phase.SETUP):
                 size = (private_memory(worker.pid) or 0) - heartbeat.staged_bytes
@@ -161,7 +161,7 @@ class HostMemory:
 
     def _measure(self, state: NodeState, files: dict[Use, list[str]], standbys: Collection[int], now: float) -> Reading:
         """Record what each use holds, and return that with all else that the budget needs to know."""
-        heartbeats = [worker.heartbeat for worker in state.record.living if worker.heartbeat is not None]
+        heartbeats = [worker.heartbeat for worker in state.record.living_workers if worker.heartbeat is not None]
         ranks_bytes = _private_memory_of_ranks(state)
         held_in_files, memory = snapshot_files.measure(files)
         self._updated_at = now
@@ -174,11 +174,11 @@ class HostMemory:
             Use.STANDBYS: sum(standby_sizes),
         }
         file_bytes = held[Use.SNAPSHOTS] + held[Use.MIRRORS]
-        self.zruns = ZrunMemory(sum(held.values()), file_bytes if snapshot_files.are_in_shm(files) else 0)
+        self.held_by_zrun = ZrunMemory(sum(held.values()), file_bytes if snapshot_files.are_in_shm(files) else 0)
 
         plan = state.record.plan
         # Siblings are other nodes of the job that run on this host, and so share its memory.
-        nodes = 1 + len(plan.siblings()) if plan is not None else 1
+        nodes = 1 + len(plan.same_host_node_ranks()) if plan is not None else 1
         if 0 < self._allocation.granted_bytes < memory.limit:
             # Slurm has granted less than any cgroup enforces. `min` picks the reading with less free memory.
             memory = min(memory, self._allocation.read(file_bytes, nodes, now))
@@ -205,7 +205,7 @@ class HostMemory:
             if use in limits.given_up and use not in self._announced_reasons:
                 self._announced_reasons[use] = limits.why
                 self._warn(f"{limits.why}: {node} gives up {_CONSEQUENCES[use]}")
-            elif use not in limits.given_up and self._held[use] > limits.negligible:
+            elif use not in limits.given_up and self._held[use] > limits.negligible_bytes:
                 # The use has come back, so giving it up again deserves a new warning.
                 self._announced_reasons.pop(use, None)
 

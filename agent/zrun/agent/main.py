@@ -41,7 +41,7 @@ class AgentProcess:
         self._agents.add(agent)
         for number in _SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
-        if config.run_dir is None or not config.alone():
+        if config.run_dir is None or not config.is_only_node():
             return await agent.run()
         async with GuestServer(RunFolder(config.run_dir), "agent", self._serve):
             return await agent.run()
@@ -52,7 +52,7 @@ class AgentProcess:
 
     async def _serve(self, guest: Guest) -> int:
         starter = partial(GuestShim, guest.connection)
-        config = AgentConfig(run_dir=guest.folder.root, node=self._config.node, starter=starter)
+        config = AgentConfig(run_dir=guest.folder.root, node=self._config.node, shim_starter=starter)
         log_redactor = LogRedactor()
         output = BackgroundLogger(guest.log)
         try:

@@ -106,7 +106,7 @@ class Agent:
         self._order_serial = 0
         self._gpus = vitals.gpu_count()
         self._labels = config.labels
-        self._starter = config.starter
+        self._starter = config.shim_starter
         self._networks: dict[str, str] = {}
         self._keepalives = KeepaliveThread()
 
@@ -119,10 +119,10 @@ class Agent:
         """A launcher that has passed the token on stdin keeps that open, so its end shows that the launcher is gone."""
         self._is_launcher_gone = False
         self._connected_at = time.monotonic()
-        self._reachability = Reachability(self._log, alone=config.alone())
-        """Tracks the contact with the coordinator. Its `reach.quiet_s` is the time since the last one."""
+        self._reachability = Reachability(self._log, alone=config.is_only_node())
+        """Tracks the contact with the coordinator. Its `partition_detector.since_contact_s` is the time since the last one."""
         # The local address of each new connection shows on which network the other agents can reach this one.
-        self._client.opened = lambda address: self._reachability.open(
+        self._client.on_connect = lambda address: self._reachability.open(
             choose_address(address, networks(), env.snapshot())
         )
         self._client.fixed_address = config.url is not None  # a rejection by the coordinator is then final
@@ -130,7 +130,7 @@ class Agent:
         # Checks and services that run beside the jobs
         self._health = HealthCheck()
         self._hardware = HardwareMonitor(self._client.changed)
-        self._replicator = SnapshotReplicator(self._reachability.memory)
+        self._replicator = SnapshotReplicator(self._reachability.snapshot_server)
         self._notices = NoticeReader(self.node, config.notice_file)
         self._replies = Replies(self._jobs, self._client.changed, self._log)
         self._liveness_file = LivenessFile(config.alive_file)
@@ -143,8 +143,8 @@ class Agent:
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
         self._has_other_slurm_nodes = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
-        self._own_env = env.without_own(env.snapshot()) if config.own_env else None
-        self._referral = Referral(*config.refer) if config.refer else None
+        self._own_env = env.without_zrun_variables(env.snapshot()) if config.own_env else None
+        self._referral = Referral(*config.referral_address) if config.referral_address else None
         """Tells nodes that join through `--master-port` where the coordinator listens."""
 
         # The shutdown
@@ -193,7 +193,7 @@ class Agent:
         """Whether the loop may poll less often, because all jobs just train and the coordinator answers."""
         if not self._jobs or self._shutdown_deadline is not None or not self._client.connected:
             return False
-        is_in_touch = has_ample_lease(self._reachability.reach.quiet_s, self._lease_s)
+        is_in_touch = has_ample_lease(self._reachability.partition_detector.since_contact_s, self._lease_s)
         return is_in_touch and all(job.is_steady for job in self._jobs.values())
 
     def _poll(self) -> None:
@@ -271,7 +271,7 @@ class Agent:
             self._exit_code = Exit.PREEMPTED
         self._log.warning("node shutting down", within_s=grace_s, why=self._eviction_notice or "TERM")
         self._shutdown_deadline = time.monotonic() + grace_s
-        self._reachability.reach.begin_leaving()
+        self._reachability.partition_detector.begin_leaving()
         self._idle_since = None
 
         for job in self._jobs.values():
@@ -333,14 +333,14 @@ class Agent:
             text = f"node {self.node} was cut off: {why}; its agent stopped its workers"
             self._jobs[name].feed(e.Partitioned(text, time.time()))
         # A node that has joined through a command of its own waits for `_idle_timeout_s` instead.
-        abandoned = self._reachability.abandoned and self._node_command is None
+        abandoned = self._reachability.has_partition_timed_out and self._node_command is None
         if abandoned and self._exit_reason is None and all(job.idle for job in self._jobs.values()):
             self._exit_code = Exit.UNREACHABLE
             self.end("the coordinator and the other nodes were unreachable for too long")
 
     def _protect_snapshots(self, now: float) -> None:
         """Tell each job whether this node's memory may soon be lost, so that it can write its snapshot to disk."""
-        quiet_s = self._reachability.reach.quiet_s
+        quiet_s = self._reachability.partition_detector.since_contact_s
         # DECIDE is the fraction of a lease after which a node gives up on a silent coordinator.
         is_first_node_gone = quiet_s >= DECIDE * self._lease_s or self._is_first_node_replaced
         for job in self._jobs.values():
@@ -407,7 +407,7 @@ class Agent:
                 self._apply_order(message)
             case Ack(boot, acked):
                 if boot == self.boot:
-                    self._reachability.reach.acked(acked)
+                    self._reachability.partition_detector.record_ack(acked)
             case JobConfigs(jobs):
                 for config in jobs:
                     self._apply_job_config(config)
@@ -450,11 +450,11 @@ class Agent:
         if order.boot != self.boot or self._is_first_node_replaced:
             return
         # An order also acknowledges a report, which renews the lease even if the order itself is outdated.
-        self._reachability.reach.tick(time.monotonic())
-        self._reachability.reach.acked(order.acked)
+        self._reachability.partition_detector.tick(time.monotonic())
+        self._reachability.partition_detector.record_ack(order.acked)
         if order.serial < self._order_serial:
             return
-        if requires_lease(order) and self._reachability.reach.too_late(order.lease_s):
+        if requires_lease(order) and self._reachability.partition_detector.too_late(order.lease_s):
             self._log.warning("stale order ignored", serial=order.serial, why="the lease may have expired")
             return  # the coordinator resends it if it still applies
 
@@ -540,12 +540,12 @@ class Agent:
             labels=self._labels,
             networks=self._networks,
             host=env.get("SLURMD_NODENAME"),
-            quiet_s=self._reachability.reach.quiet_s,
+            quiet_s=self._reachability.partition_detector.since_contact_s,
         )
 
         # Once this report is acknowledged, the lease counts from now.
-        self._reachability.reach.tick(time.monotonic())
-        self._reachability.reach.sent(self._report_serial)
+        self._reachability.partition_detector.tick(time.monotonic())
+        self._reachability.partition_detector.record_report_sent(self._report_serial)
         return [*self._take_queued_messages(), report]  # the report comes last, because it may end the job
 
     def _take_queued_messages(self) -> list[Up]:

@@ -44,7 +44,7 @@ class NoticeReader:
         kill_times = [
             worker.ended_unix for worker in record.workers.values() if worker.signal and worker.signalled_unix is None
         ]
-        if record.notice or not kill_times or time.time() > max(kill_times) + LATE_S:
+        if record.eviction_notice or not kill_times or time.time() > max(kill_times) + LATE_S:
             return
 
         since = self._began[name][1] - SLACK_S
@@ -57,7 +57,9 @@ class NoticeReader:
         return _read_notice(self._node_file, unix - AHEAD_S)
 
     def _read(self, run_dir: Path, since: float) -> str:
-        return _read_notice(RunFolder(run_dir).notice(self._node), since) or _read_notice(self._node_file, since)
+        return _read_notice(RunFolder(run_dir).preemption_notice_file(self._node), since) or _read_notice(
+            self._node_file, since
+        )
 
 
 def _read_notice(file: Path | None, since: float) -> str:

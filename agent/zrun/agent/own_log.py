@@ -19,7 +19,7 @@ class LogRedactor:
         self._redactor = Redactor()
 
     def hide(self, values: Iterable[str]) -> None:
-        self._redactor = self._redactor.also(values)
+        self._redactor = self._redactor.with_secrets(values)
 
     def __call__(self, _log: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         clean: MutableMapping[str, Any] = self._redactor.value({name: _plain(value) for name, value in fields.items()})

@@ -52,9 +52,9 @@ class SnapshotReplicator:
 
             folders[key_for(plan.key)] = f"/proc/{shim.pid}/fd"
             if is_persisting(state):
-                writers[key_for(plan.key)] = job.writer.status_file
+                writers[key_for(plan.key)] = job.snapshot_writer.status_file
             root = job.storage.folder.root
-            checkpoint_dir = parse_location(job.written_spec.checkpoint.dir, root)
+            checkpoint_dir = parse_location(job.submitted_spec.checkpoint.dir, root)
             if plan.node_rank == 0 and isinstance(checkpoint_dir, Path) and checkpoint_dir.is_relative_to(root):
                 checkpoints[key_for(plan.key)] = checkpoint_dir
             if state.doing is Doing.RUNNING and job.spec.checkpoint.memory_every != "off":
@@ -102,12 +102,12 @@ class JobMirrors:
             mirror.poll(source, shim, kept_ranks, now)
             # The node is short of memory, and is giving up its mirrors.
             if job.memory.is_freeing(Use.MIRRORS):
-                mirror.pace.freed()
+                mirror.pace.record_mirrors_freed()
             mirror.pace.observe(snapshot.step if snapshot else None, now)
 
             mirrored_step = min(mirrored_step, mirror.pace.usable_step)
             wait_s = max(wait_s, mirror.pace.wait_s(now))
-            if reason := mirror.pace.missing(now):
+            if reason := mirror.pace.missing_reason(now):
                 why_missing = f"node {source.node} has no mirror on node {state.node} ({reason})"
 
         # A mirror is of use only while the ranks still hold the same step, so their next snapshot waits for it.
@@ -142,7 +142,7 @@ def _shares_checkpoints(job: JobRunner) -> bool:
     if not env.get(env.UNSHARED_RUN_DIR):
         return True
     root = job.storage.folder.root
-    checkpoint_dir = parse_location(job.written_spec.checkpoint.dir, root)
+    checkpoint_dir = parse_location(job.submitted_spec.checkpoint.dir, root)
     return not (isinstance(checkpoint_dir, Path) and checkpoint_dir.is_relative_to(root))
 
 

@@ -44,23 +44,23 @@ def build_job_report(
     """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
     record = state.record
     beats = [record.ranks[rank].heartbeat for rank in sorted(record.ranks)]
-    rows = attempt.watched.rows(record.ranks, now) if attempt is not None else []
-    waiting = attempt.watched.waiting(record.living_ranks, now) if attempt is not None else {}
+    rows = attempt.reported_heartbeats.rows(record.ranks, now) if attempt is not None else []
+    waiting = attempt.reported_heartbeats.deliberate_waits(record.living_ranks, now) if attempt is not None else {}
     last_progress_at = {
         rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None
     }
     # Each stalled rank's position in the collectives of its process groups.
-    standings = attempt.watched.standings(record.ranks, now) if attempt is not None else {}
+    standings = attempt.reported_heartbeats.group_positions(record.ranks, now) if attempt is not None else {}
 
     return JobReport(
         doing=state.doing,
         attempt=record.attempt,
-        seen=state.seen,
+        seen=state.newest_attempt_seen,
         rows=pack_rows(rows),
-        accounts=pack_accounts({beat.rank: beat.account for beat in beats if beat and beat.account}),
+        accounts=pack_accounts({beat.rank: beat.time_account for beat in beats if beat and beat.time_account}),
         loader=next((beat.loader for beat in beats if beat and beat.loader), None),
         failures=[failure.to_dict() for failure in state.failures()],
-        settled=state.settled,
+        settled=state.are_failures_settled,
         checkpoints=record.checkpoints,
         script_save=record.script_save,
         protection=record.protection,
@@ -72,26 +72,30 @@ def build_job_report(
         resume_agreed=sorted(record.resume_agreed),
         restored_at=_largest([worker.restored_unix for worker in record.ranks.values()]),
         restore_s=_largest([worker.restore_s for worker in record.ranks.values()]),
-        skipped=record.skipped,
-        collected=state.collected,
+        skipped=record.skipped_saves,
+        collected=state.last_collected_incident,
         term_seen=state.term_seen,
-        stopped_at=record.stopped_at,
-        saved_at=record.saved_at,
+        stopped_at=record.stopped_at_step,
+        saved_at=record.saved_at_step,
         total_steps=total_steps(state),
         metrics=next((beat.metrics for beat in beats if beat and beat.metrics), {}),  # a pipeline's last stage has them
         warnings=record.warnings,
         left_behind=state.left_behind,
-        swept=state.removed,
-        pruned=record.pruned,
+        swept=state.removed_leftovers,
+        pruned=record.pruned_steps,
         phase_names=_phase_names(record.ranks.values()),
-        stages={str(worker.rank): sorted(worker.stages) for worker in record.ranks.values() if worker.stages},
+        stages={
+            str(worker.rank): sorted(worker.pipeline_stages)
+            for worker in record.ranks.values()
+            if worker.pipeline_stages
+        },
         master_port=record.port,
         standings={str(rank): [position.pack() for position in positions] for rank, positions in standings.items()},
         # A meeting is one of zrun's own exchanges among the ranks. Only ranks that stand still report theirs.
         meetings={
-            str(rank): beat.meetings
+            str(rank): beat.meeting_position
             for rank, worker in record.ranks.items()
-            if (beat := worker.heartbeat) and beat.meetings and now - last_progress_at[rank] >= STILL_S
+            if (beat := worker.heartbeat) and beat.meeting_position and now - last_progress_at[rank] >= STILL_S
         },
         previous_collectives=_pack_previous_collectives(standings),
         sharded_modules=_sharded_modules(state, attempt, standings),
@@ -99,7 +103,7 @@ def build_job_report(
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
         source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
-        source_calls={str(worker.rank): worker.call for worker in record.living_ranks if worker.call},
+        source_calls={str(worker.rank): worker.library_call for worker in record.living_ranks if worker.library_call},
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(last_progress_at)
         if attempt is not None
@@ -109,21 +113,23 @@ def build_job_report(
         mirrored_step=mirrored_step,
         held=held,
         memory=None if _has_dropped_snapshots(held) else newest_snapshot(record.workers.values()),
-        common=record.common,
+        common=record.common_step_answer,
         measured=_measured(record.ranks.values()),
         resume_risks=record.resume_risks,
         bad_losses=record.bad_losses,
         waiting={str(rank): how for rank, how in waiting.items()},
         appended=_appended(state, attempt),
         unwatched=any(Flag.UNWATCHED in worker.flags for worker in record.workers.values()),
-        group=record.spawned.number if record.spawned else 0,
-        group_is_idle=record.spawned is not None and record.spawned.is_idle,
+        group=record.reported_group.number if record.reported_group else 0,
+        group_is_idle=record.reported_group is not None and record.reported_group.is_idle,
         session=all(Flag.USES_SESSION in worker.flags for worker in record.ranks.values()),
         snapshot=held_snapshot(state),
-        persisted=state.persisted,
-        disposable=record.disposable,
-        usage=attempt.growth.usage if attempt is not None else None,
-        findings=[*attempt.growth.findings, *attempt.stack_sampler.idle_start.findings] if attempt is not None else [],
+        persisted=state.persist_result,
+        disposable=record.disposable_steps,
+        usage=attempt.growth_monitor.usage if attempt is not None else None,
+        findings=[*attempt.growth_monitor.findings, *attempt.stack_sampler.idle_start.findings]
+        if attempt is not None
+        else [],
     )
 
 
@@ -142,9 +148,9 @@ def _largest(of_ranks: list[float | None]) -> float | None:
 
 def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
     """Return the data files that the ranks have opened for appending; after their end, only those that have grown."""
-    sizes = {path: size for path, size in state.record.appended.items() if size is not None}
-    # `swept` means that the attempt's processes have been killed and cleaned up.
-    ended = sizes and state.record.swept
+    sizes = {path: size for path, size in state.record.sizes_before_append.items() if size is not None}
+    # `is_cleanup_done` means that the attempt's processes have been killed and cleaned up.
+    ended = sizes and state.record.is_cleanup_done
     # `grown_files` caches its answer under `mark`, which identifies the attempt.
     return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
 
@@ -169,7 +175,7 @@ def newest_snapshot(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
     Each rank keeps two. If one rank has steps 10 and 20, and another already has 20 and 30, the answer is 20.
     """
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
-    steps = [heartbeat.memory_step for heartbeat in heartbeats if heartbeat.memory_step is not None]
+    steps = [heartbeat.snapshot_step for heartbeat in heartbeats if heartbeat.snapshot_step is not None]
     if not steps or len(steps) < len(workers):
         return None
     return MemoryCopy(min(steps), sum(heartbeat.memory_bytes for heartbeat in heartbeats))
@@ -177,9 +183,9 @@ def newest_snapshot(workers: Collection[WorkerRecord]) -> MemoryCopy | None:
 
 def _measured(workers: Collection[WorkerRecord]) -> dict[str, Any]:
     """Return the combined measurements of the first steps, once every rank has reported them."""
-    if not all(worker.measured for worker in workers):
+    if not all(worker.step_measurements for worker in workers):
         return {}
-    return merge_measurements(worker.measured for worker in workers)
+    return merge_measurements(worker.step_measurements for worker in workers)
 
 
 def _pack_previous_collectives(standings: dict[int, list[GroupPosition]]) -> dict[str, list[list[int]]]:
@@ -196,7 +202,9 @@ def _sharded_modules(
     modules = {}
     for rank, worker in state.record.ranks.items():
         if attempt is not None and worker.sharded_modules and rank in standings:
-            modules[str(rank)] = find_modules(standings[rank], attempt.watched.ring(rank), worker.sharded_modules)
+            modules[str(rank)] = find_modules(
+                standings[rank], attempt.reported_heartbeats.recent_collectives(rank), worker.sharded_modules
+            )
     return modules
 
 
@@ -209,24 +217,24 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
     return (
         state.doing,
         record.attempt,
-        state.seen,
-        state.collected,
+        state.newest_attempt_seen,
+        state.last_collected_incident,
         record.port,
-        record.spawned and (record.spawned.number, record.spawned.ended_at),
+        record.reported_group and (record.reported_group.number, record.reported_group.ended_at),
         state.term_seen,
-        state.settled,
-        record.stopped_at,
-        record.saved_at,
+        state.are_failures_settled,
+        record.stopped_at_step,
+        record.saved_at_step,
         record.resumed_step,
-        record.common,
+        record.common_step_answer,
         len(record.checkpoints) and record.checkpoints[-1].step,
         record.script_save,
         record.protection,
-        state.persisted,
+        state.persist_result,
         len(record.save_failures),
         len(record.warnings),
         tuple(state.left_behind),
-        len(state.removed),
+        len(state.removed_leftovers),
         len(record.resume_risks),
         tuple(record.bad_losses),
         tuple(
@@ -234,7 +242,7 @@ def urgent_fields(state: NodeState) -> tuple[object, ...]:
             for failure in state.failures()
         ),
         # This becomes true once every rank has completed a step.
-        all(worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in record.ranks.values()),
+        all(worker.heartbeat is not None and worker.heartbeat.completed_step > 0 for worker in record.ranks.values()),
         _pause_counter(state),
     )
 
@@ -247,7 +255,7 @@ def _pause_counter(state: NodeState) -> int:
     still_s = 0.0
     for worker in state.record.living_ranks:
         heartbeat = worker.heartbeat
-        if heartbeat is None or not heartbeat.completed:
+        if heartbeat is None or not heartbeat.completed_step:
             continue
         pause_s = state.now - moved_at(heartbeat)
         if pause_s > PAUSE_FACTOR * heartbeat.step_s:

@@ -7,14 +7,14 @@ node, and if that node is lost, this happens:
 2. Whoever wants to requeue the job marks that file and waits. The next renewal sets `is_requeue_announced`.
 3. Since the coordinator is silent too, the agent stops the ranks. OutlookChanged makes the job's state machine
    write the snapshot without an order.
-4. After the write, `holds_requeue` is false, and `allow_requeue` removes the hold.
+4. After the write, `should_delay_requeue` is false, and `allow_requeue` removes the hold.
 """
 
 import time
 from typing import Final
 
 from zrun.agent.decisions import events as e
-from zrun.agent.decisions.snapshots import holds_requeue
+from zrun.agent.decisions.snapshots import should_delay_requeue
 from zrun.agent.job.runner import JobRunner
 from zrun.formats import requeue_hold
 
@@ -39,12 +39,12 @@ def protect_snapshot(
     state = job.machine.state
     is_requeue_due = is_coordinator_silent and job.storage.is_requeue_announced
     outlook = e.OutlookChanged(is_leaving, is_first_node_gone or is_requeue_due)
-    if outlook != state.outlook:
+    if outlook != state.allocation_outlook:
         job.feed(outlook)
     if is_requeue_due and not job.idle:
         _stop_for_requeue(job)
 
-    if has_other_slurm_nodes and holds_requeue(state):
+    if has_other_slurm_nodes and should_delay_requeue(state):
         job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
     else:
         job.storage.allow_requeue()

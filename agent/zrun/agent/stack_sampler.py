@@ -70,7 +70,7 @@ class StackSampler:
         # The list stays empty unless every rank is still before its first step.
         starting_ranks = []
         if not has_spawned_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
-            working = self._watched().working()
+            working = self._watched().working_ranks()
             starting_ranks = [
                 StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in beats
             ]
@@ -86,4 +86,6 @@ class StackSampler:
             user_code = users_code(self._spec)
             lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
             calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)
-            self.idle_start.name(calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()})
+            self.idle_start.create_finding(
+                calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()}
+            )

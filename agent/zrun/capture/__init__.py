@@ -62,5 +62,5 @@ def install(rank: "RankContext") -> None:
     from zrun.watch.script_hooks import script_hooks_of
 
     loops = Loops(rank)
-    script_hooks_of(rank).preparing.append(loops.prepare)
-    script_hooks_of(rank).surrounding.append(loops)
+    script_hooks_of(rank).prepare_callbacks.append(loops.prepare)
+    script_hooks_of(rank).context_managers.append(loops)

@@ -87,7 +87,7 @@ class Capture:
         self._start = start
         """What was known before the script ran: its arguments, its environment, and any earlier attempt's plan."""
         self._training = training_of(rank)
-        self._guard = Guard.calling(self._fail)
+        self._guard = Guard.with_error_handler(self._fail)
         """Passes an exception in its `with` block to `_fail`, so that the script does not see it."""
         self._tracer = Tracer(self._arrived, self._raised)
 
@@ -139,7 +139,7 @@ class Capture:
     def _create_ddp(self, original: Callable[..., None], wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
         """Tell the search for the nest about each DDP wrapper."""
         original(wrapper, *args, **kwargs)
-        self._search.wrappers.add(wrapper)
+        self._search.ddp_wrappers.add(wrapper)
 
     def _create_optimizer(self, original: Callable[..., None], optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
         """Refuse a loop that creates an optimizer, since only those from before the first save are saved."""
@@ -174,8 +174,8 @@ class Capture:
         with self._guard:
             resume = self._resume
             # The first steps after a resume repeat those of the earlier attempt, and are compared with them.
-            if resume is not None and resume.repeats is not None and self._stage is _CaptureStage.SAVING:
-                resume.check_repeated_step(resume.repeats, step)
+            if resume is not None and resume.repeated_steps is not None and self._stage is _CaptureStage.SAVING:
+                resume.check_repeated_step(resume.repeated_steps, step)
             if self._stage is _CaptureStage.SEARCHING:
                 self._find_nest(sys._getframe())  # noqa: SLF001 - documented
             if self._stage in {_CaptureStage.SEARCHING, _CaptureStage.OFF}:
@@ -194,7 +194,7 @@ class Capture:
         elif (nest_and_frame := self._search.after_step(innermost)) is not None:
             nest, step_frame = nest_and_frame
             self._use_nest(nest)
-            nest.bind(step_frame, self._on_nest_left)  # it is called once the nest's frame is freed
+            nest.mark_outermost_frame(step_frame, self._on_nest_left)  # it is called once the nest's frame is freed
             self._stage = _CaptureStage.FOUND
 
     def _trace_if_due(self, innermost: FrameType) -> None:
@@ -206,8 +206,8 @@ class Capture:
 
         # The *prologue* is the code of an epoch before its step loop. A resume runs it again, so warn if it has
         # written a file.
-        if loop.prologue is not None:
-            loop.prologue.report()
+        if loop.prologue_write_watch is not None:
+            loop.prologue_write_watch.report()
         # Before the first safe point there is no saver, and a trace is needed to create it.
         is_due = loop.saver is None or loop.saver.is_due()
         if self._tracer.is_armed or not is_due:
@@ -228,11 +228,11 @@ class Capture:
         """
         with self._guard:
             loop = self._loop
-            # `reach` holds on to the frame, and returns whether the state can be taken there.
-            can_save = frame is not None and feeders is not None and loop.state.reach(frame, feeders)
+            # `enter_safe_point` holds on to the frame, and returns whether the state can be taken there.
+            can_save = frame is not None and feeders is not None and loop.state.enter_safe_point(frame, feeders)
             if loop.saver is not None:
                 # The ranks agree on whether `_end_step` may save.
-                loop.saver.arrive(can_save=can_save)
+                loop.saver.enter_safe_point(can_save=can_save)
             else:
                 self._begin_saving(frame, can_save=can_save)
         self._end_step()
@@ -266,11 +266,11 @@ class Capture:
                 self._training.end_step()  # this calls `loop.saver`
         finally:
             if loop.saver is None:  # the saving has not begun, or has just been switched off
-                loop.state.leave()
+                loop.state.leave_safe_point()
             else:
                 if loop.state.was_taken:  # a snapshot or a checkpoint has read it
                     self.files.recorder.state_taken()
-                loop.saver.depart()  # this includes `loop.state.leave()`
+                loop.saver.leave_safe_point()  # this includes `loop.state.leave_safe_point()`
 
     # Resuming
 
@@ -286,7 +286,7 @@ class Capture:
         """Go on like a first attempt, because the restart has found no state to resume from."""
         self._stage = _CaptureStage.SEARCHING
 
-    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
+    def on_resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
         """Begin to save again, now that the script is at the top of the saved pass. Collective.
 
         `is_exact` says that the ranks have found no difference between the restored state and the saved one.
@@ -298,13 +298,13 @@ class Capture:
 
         # Set the loop up as `_find_nest`, `_arrived` and `_begin_saving` do in a first attempt.
         step = resume.values["step"]
-        loop.nest.bind(frame, self._on_nest_left)
-        loop.state.reach(frame, feeders)
+        loop.nest.mark_outermost_frame(frame, self._on_nest_left)
+        loop.state.enter_safe_point(frame, feeders)
         loop.begin_after_resume(resume.plan.training, resume.values, resume.restored)
 
         self.files.recorder.begin(resume.plan.training)
         # A file is *ahead* if the earlier attempt changed it after the saved step. The loop must not read one.
-        self.files.ahead.begin(step, resume.refuse, Exemptions().covers)
+        self.files.newer_than_state.begin(step, resume.refuse, Exemptions().covers)
         with self.tracker.paused():  # these file operations are not the script's
             loop.record_plan(resume.plan)
             if is_exact:
@@ -331,11 +331,11 @@ class Capture:
         if at_boundary:
             if self._training.in_training_thread():
                 self._check_still_inside()
-        elif self._training.stops.requested():
+        elif self._training.stop_handler.requested():
             innermost = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
             self._training.give_up_stop_if_late(in_loop=self._is_inside(innermost))
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def _on_garbage_collection(self, phase: str, _details: object) -> None:
         """Release the script's objects before its own garbage collection, if it has left the nest.
 
@@ -375,12 +375,12 @@ class Capture:
 
     def script_ended(self, error: BaseException | None) -> None:
         """Clean up, and find out whether the script's end means that its resume has failed."""
-        if self.rank.child:  # a process that the rank has forked
+        if self.rank.is_forked_child:  # a process that the rank has forked
             return
         if self._stage is _CaptureStage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
         # The earlier attempt's output may have caused the error, as when `mkdir` finds the folder of a later step.
-        if (declined := self.files.ahead.explain(error)) is not None:
+        if (declined := self.files.newer_than_state.explain(error)) is not None:
             exits.refuse_resume(self.rank, declined)
         self._leave(failed=isinstance(error, Exception))
         gc.callbacks.remove(self._on_garbage_collection)

@@ -48,7 +48,7 @@ class EditedLoopHooks:
 
     def _call(self, name: str, level: int, *more: Any) -> Any:
         """Call the Reentry's hook `name` with the frame of the edited loop. Return None outside a resume."""
-        reentry = None if self.capture is None or self._rank.child else self.capture.reentry
+        reentry = None if self.capture is None or self._rank.is_forked_child else self.capture.reentry
         if reentry is None or reentry.is_over:
             return None
         # Frame 1 is the hook above, and frame 2 runs the script's loop.

@@ -68,7 +68,7 @@ def _shorten(path: str) -> str:
 
 def record(refusal: RefusalError) -> None:
     """Write the refusal to the ledger, for later attempts."""
-    if (tracker := hooks.installed()) is not None:
+    if (tracker := hooks.installed_tracker()) is not None:
         with tracker.paused():  # it follows the script's file operations, and this write is zrun's own
             tracker.ledger.append(REFUSED, reason=refusal.reason, lasting=refusal.lasting)
 

@@ -150,7 +150,7 @@ class Loops:
         self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType
     ) -> None:
         """Create the Capture, now that the script has imported torch."""
-        if self._rank.child:  # a process that the rank has forked
+        if self._rank.is_forked_child:  # a process that the rank has forked
             return
         try:
             from zrun.capture.capture import Capture

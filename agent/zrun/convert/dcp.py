@@ -90,8 +90,8 @@ class _MetadataUnpickler(pickle.Unpickler):
 def read(folder: Path) -> Any:
     """Return the nested state dict, with placeholders for its tensors. Raises CheckpointError or OSError."""
     path = folder / ".metadata"
-    # `parsing` reports an error in this block, such as a missing field, as damage to the file.
-    with path.open("rb") as file, torch_files.parsing(path):
+    # `reporting_parse_errors` reports an error in this block, such as a missing field, as damage to the file.
+    with path.open("rb") as file, torch_files.reporting_parse_errors(path):
         unpickler = _MetadataUnpickler(file)
         unpickler.path = path
         metadata = unpickler.load().state
@@ -148,7 +148,7 @@ def _read_item(folder: Path, location: dict[str, Any]) -> Any:
 
 
 def _read_tensor(folder: Path, shape: torch.Size, dtype: torch.dtype, chunks: list[Any]) -> torch.Tensor:
-    with torch_files.parsing(folder):
+    with torch_files.reporting_parse_errors(folder):
         whole = torch.zeros(shape, dtype=dtype)
         for offsets, sizes, location in chunks:
             target = whole[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]

@@ -106,7 +106,7 @@ def _export_states(states: dict[str, Any], target: Path, kind: str) -> int:
 
 def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> list[str]:
     """Return the names of the components to export. Raises UsageError if there are none."""
-    components = [*saved.stages, *saved.optimizers, *saved.others]
+    components = [*saved.stages, *saved.optimizers, *saved.other_components]
     if component is not None:
         chosen = [component] if component in components + saved.models else []
     else:
@@ -123,7 +123,9 @@ def _read(saved: StateDicts, components: list[str], *, by_name: bool) -> dict[st
     states: dict[str, Any] = {}
     for component in components:
         if component not in saved.optimizers:
-            states[component] = saved.model(component) if saved.is_model(component) else saved.other(component)
+            states[component] = (
+                saved.model(component) if saved.is_model(component) else saved.decode_other_component(component)
+            )
             continue
         try:
             states[component] = saved.optimizer(component, by_name=by_name)

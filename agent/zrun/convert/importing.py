@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 from zrun.convert import components, lazy, sources
-from zrun.convert.torch_files import parsing
+from zrun.convert.torch_files import reporting_parse_errors
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.strings.formatting import current_timestamp
 from zrun.formats.checkpoint.directory import folder_name
@@ -70,7 +70,7 @@ def import_checkpoint(
     tensors: dict[str, torch.Tensor] = {}
     # `progress` is zrun's own state of a job, which is empty for an import.
     values: dict[str, Any] = {"progress": {"run_state": {}, "quarantined": []}}
-    with parsing(source):
+    with reporting_parse_errors(source):
         for component, state in contents.states.items():
             kind = components.classify(state)
             if kind == "model":

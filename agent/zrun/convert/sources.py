@@ -54,7 +54,7 @@ def read(path: Path, *, only_model: bool) -> Any:
         # An export has written the component `optimizer:critic` as optimizer-critic.pt.
         contents |= {file.stem.replace("-", ":", 1): _read_file(file) for file in files}
         if (trainer_state := path / "trainer_state.json").is_file():
-            with torch_files.parsing(trainer_state):
+            with torch_files.reporting_parse_errors(trainer_state):
                 contents["step"] = json.loads(trainer_state.read_bytes())["global_step"]
     return contents
 
@@ -73,7 +73,7 @@ def _read_file(path: Path) -> Any:
         entries = read_header(path).tensors
     except CheckpointError as error:
         raise DamagedError(f"{path} is damaged ({error})", "copy or download it again") from error
-    with torch_files.parsing(path):
+    with torch_files.reporting_parse_errors(path):
         # `defer` returns a tensor without data, which calls `_read_tensor` only when its data is needed.
         return {
             name: defer(entry.shape, dtype_of(entry.dtype, name), partial(_read_tensor, path, name, entry))
@@ -92,7 +92,7 @@ def _read_tensor(path: Path, name: str, entry: HeaderEntry) -> torch.Tensor:
 
 def _read_shards(index: Path) -> dict[str, Any]:
     """Read weights that are split over several files. The index's `weight_map` names the file of each tensor."""
-    with torch_files.parsing(index):
+    with torch_files.reporting_parse_errors(index):
         weight_map = json.loads(index.read_bytes())["weight_map"]
         for name in weight_map.values():
             if Path(name).name != name or name.endswith(".json"):

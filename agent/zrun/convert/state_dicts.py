@@ -40,7 +40,7 @@ class NotPortableError(CheckpointError):
 
 
 class StateDicts:
-    """Sorts a checkpoint's components into `models`, `optimizers` and `others`, and rebuilds each on request.
+    """Sorts a checkpoint's components into `models`, `optimizers` and `other_components`, and rebuilds each on request.
 
     The tensors of models and optimizers are placeholders, which read their data on demand. Whatever the user should
     know about the rebuilt state dicts is collected in `warnings`.
@@ -64,14 +64,14 @@ class StateDicts:
         ]
         self.models = [key for key in models_and_optimizers if "aliases" in self._values[key]]
         self.optimizers = [key for key in models_and_optimizers if self._values[key].keys() >= {"kind", "groups"}]
-        self.others = [key for key in components if key not in self.models + self.optimizers]
+        self.other_components = [key for key in components if key not in self.models + self.optimizers]
 
         self.stages: dict[str, list[str]] = {}
         """The saved components that make up each whole model."""
         for component in self.models:
             self.stages.setdefault(_STAGE_SUFFIX.sub("", component), []).append(component)
 
-    def info(self, component: str) -> dict[str, Any]:
+    def model_description(self, component: str) -> dict[str, Any]:
         """Return a model's description, with its Transformers config, its shared modules and its wrapper's prefix."""
         first_stage = self.stages.get(component, [component])[0]
         return dict(self._values.get(info_key(first_stage), {}))
@@ -81,7 +81,7 @@ class StateDicts:
 
     def _placeholder(self, name: str) -> torch.Tensor:
         source = self._source
-        return defer(source.shape(name), source.dtype(name), partial(source.whole, name))
+        return defer(source.shape(name), source.dtype(name), partial(source.read_whole_tensor, name))
 
     def _values_of_ranks(self, key: str) -> list[Any]:
         """Return the common value of `key`, followed by those of the ranks that have their own."""
@@ -131,9 +131,9 @@ class StateDicts:
                 if saved_name not in missing
             }
         # The same goes for all tensors of a submodule that the model has under several names.
-        for alias, saved_name in expand_shared(state, self.info(component).get("shared", {})).items():
+        for alias, saved_name in expand_shared(state, self.model_description(component).get("shared", {})).items():
             state[alias] = state[saved_name]
-        wrapper_prefix = self.info(component).get("prefix", "")
+        wrapper_prefix = self.model_description(component).get("prefix", "")
         return {key.removeprefix(wrapper_prefix): value for key, value in state.items()}
 
     def _module_tensors(self, prefix: str) -> tuple[dict[str, Any], list[str]]:
@@ -163,7 +163,7 @@ class StateDicts:
         for name, value in self._values.items():
             if name.startswith(prefix) and name.endswith("._extra_state"):
                 # The root module's name is empty, so its `model/._extra_state` must become `_extra_state`.
-                state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.whole)
+                state[name.removeprefix(prefix).lstrip(".")] = decode(value, self._source.read_whole_tensor)
             # A wrapper's entries, which are saved as `name<Class>`, do not belong to the unwrapped model.
             elif name.startswith(f"custom/{prefix}") and not name.endswith(">"):
                 state |= self._custom_entries(name.removeprefix(f"custom/{prefix}"), value)
@@ -174,7 +174,7 @@ class StateDicts:
 
         def read_tensor(name: str) -> torch.Tensor:
             stored_name = custom["references"].get(name, name)  # it may have been saved under another name
-            return self._source.whole(stored_name)
+            return self._source.read_whole_tensor(stored_name)
 
         state = {}
         for entry in custom["entries"]:
@@ -227,9 +227,10 @@ class StateDicts:
 
         state = {key: decode(value, self._placeholder) for key, value in encoded_states.items() if value is not None}
         return {
-            "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.whole),
+            "state": state | decode(self._values.get(f"{component}/shared", {}), self._source.read_whole_tensor),
             "param_groups": [
-                decode(group["settings"], self._source.whole) | {"params": [keys[name] for name in group["names"]]}
+                decode(group["settings"], self._source.read_whole_tensor)
+                | {"params": [keys[name] for name in group["names"]]}
                 for group in groups
             ],
         }
@@ -238,7 +239,7 @@ class StateDicts:
         """Return whether an optimizer wraps others, overrides `state_dict`, or updates tensors that were not saved."""
         if any(key.startswith(f"{component}/inner:") for key in self._values):
             return True
-        return f"custom/{component}" in self._values or not all(map(self._source.has, parameter_names))
+        return f"custom/{component}" in self._values or not all(map(self._source.has_tensor, parameter_names))
 
     def _parameter_name(self, name: str, several_models: bool) -> str:
         """Return DCP's name for a parameter. Several models are named as if they were in a ModuleDict.
@@ -246,10 +247,10 @@ class StateDicts:
         So `model:critic/fc.weight` becomes `critic.fc.weight` among several models, and otherwise `fc.weight`.
         """
         component, _, name_in_model = name.partition("/")
-        name_in_model = name_in_model.removeprefix(self.info(component).get("prefix", ""))
+        name_in_model = name_in_model.removeprefix(self.model_description(component).get("prefix", ""))
         return f"{component.partition(':')[2] or component}.{name_in_model}" if several_models else name_in_model
 
-    def other(self, component: str) -> Any:
+    def decode_other_component(self, component: str) -> Any:
         if self._differs_between_ranks(component):
             self.warnings.append(f"{component} differs between ranks; the first rank's was exported")
-        return decode(self._values[component], self._source.whole)
+        return decode(self._values[component], self._source.read_whole_tensor)

@@ -16,7 +16,7 @@ from zrun.core.errors import CheckpointError, DamagedError, ZrunError
 
 
 @contextlib.contextmanager
-def parsing(path: Path) -> Iterator[None]:
+def reporting_parse_errors(path: Path) -> Iterator[None]:
     """Report any failure of a parser as damage to `path`."""
     try:
         yield
@@ -43,7 +43,7 @@ def load(path: Path, data: bytes | None = None) -> Any:
     def source() -> Path | io.BytesIO:
         return path if data is None else io.BytesIO(data)
 
-    with parsing(path), warnings.catch_warnings():
+    with reporting_parse_errors(path), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         if zipped := zipfile.is_zipfile(source()):
             with zipfile.ZipFile(source()) as archive:

@@ -71,7 +71,7 @@ class BadLosses:
             self._monitor = self._local_monitor
         self._monitor.start_over()
 
-        obstacle = self._bad_steps.obstacle
+        obstacle = self._bad_steps.unskippable_reason
         if action == "skip" and obstacle is not None and rank.rank == 0:
             rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")
 
@@ -88,7 +88,7 @@ class BadLosses:
             BadLossError: On every rank, if the step was bad on any.
 
         """
-        if not self.active or self._monitor is None or not framework_steps_of(self._rank).completes(step):
+        if not self.active or self._monitor is None or not framework_steps_of(self._rank).would_count_step(step):
             return
         if self._bad_steps.skips():
             return
@@ -98,7 +98,7 @@ class BadLosses:
             self._monitor.check(self._training.step + 1)
         except BadLossError as error:
             self.has_failed = True
-            if self._bad_steps.obstacle is None and self._rank.settings.on_bad_loss == "skip":
+            if self._bad_steps.unskippable_reason is None and self._rank.settings.on_bad_loss == "skip":
                 # Name the step in the error's report, so that the coordinator can put it on the list to skip.
                 report.record_origin(self._rank, error)["batch"] = any_batch_at(self._training.step + 1)
             raise

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 import torch
 
-from zrun.core.batches.batch_id import any_batch_at, names_ordinal
+from zrun.core.batches.batch_id import any_batch_at, is_ordinal_id
 from zrun.core.errors import ZrunError
 from zrun.core.hooks.layers import Layer
 from zrun.watch.errors import report
@@ -35,36 +35,36 @@ class BadSteps:
     """Follows one training at a time.
 
     The adapter calls `begin` when the loop starts. For each micro-batch it asks `skips`, and then either calls
-    `leave_out`, or runs the forward and backward pass through `compute`.
+    `leave_out`, or runs the forward and backward pass through `run_marking_errors`.
     """
 
     def __init__(self, rank: RankContext) -> None:
-        self.obstacle: str | None = "no training has begun"
+        self.unskippable_reason: str | None = "no training has begun"
         """Why no step can be left out, or None if any can."""
         self._rank = rank
         self._training = training_of(rank)
         self._data = rank.part(StepData)
         self._guard = Guard("reporting a bad batch", rank.warn)
-        self._skipped = frozenset(filter(names_ordinal, rank.settings.quarantined))
+        self._skipped = frozenset(filter(is_ordinal_id, rank.settings.quarantined))
         """The entries of the quarantine that name a step, such as `s000012`."""
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step."""
         rank = self._rank
         if rank.settings.observe or Layer.RESTART.is_disabled(rank.settings.disable_hooks):
-            self.obstacle = "zrun only watches the job"
+            self.unskippable_reason = "zrun only watches the job"
         elif rank.world_size not in {1, world_size}:
-            self.obstacle = "the ranks do not train together"
+            self.unskippable_reason = "the ranks do not train together"
         else:
-            self.obstacle = find_obstacle()
+            self.unskippable_reason = find_obstacle()
 
-        if self._skipped and self.obstacle is not None and rank.rank == 0 and not self._training.uses_session:
-            rank.warn(f"no step of this training is skipped, because {self.obstacle}")
+        if self._skipped and self.unskippable_reason is not None and rank.rank == 0 and not self._training.uses_session:
+            rank.warn(f"no step of this training is skipped, because {self.unskippable_reason}")
 
     @property
     def _can_skip(self) -> bool:
         """Whether nothing prevents skipping, and the job's steps are the framework's, rather than a Session's."""
-        return self.obstacle is None and self._training.source is StepSource.FRAMEWORK
+        return self.unskippable_reason is None and self._training.source is StepSource.FRAMEWORK
 
     def skips(self) -> bool:
         """Return whether the current step is left out."""
@@ -75,7 +75,7 @@ class BadSteps:
         self._rank.part(ReceivedBatches).skip_computation()
         return torch.zeros((), device=device)
 
-    def compute(self, passes: Callable[[], _Result], device: torch.device) -> _Result:
+    def run_marking_errors(self, passes: Callable[[], _Result], device: torch.device) -> _Result:
         """Run the `passes` of a micro-batch, and mark their exception as one that skipping the step may avoid.
 
         A GPU reports its error late, perhaps in another step. So the attempt after such an error gets a range of

@@ -38,7 +38,7 @@ def count_skipped_step(engine: Any) -> None:
 
 def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
-    steps = observers.optimizers
+    steps = observers.optimizer_steps
 
     def before_step(engine: Any, *_: Any, **__: Any) -> None:
         if _STAND_IN not in vars(engine):

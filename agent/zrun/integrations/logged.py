@@ -94,7 +94,7 @@ class LoggedValues:
         zrun's count goes on through several trainings, but is 0 until a resumed one has made a step.
         """
         heartbeat = self._rank.heartbeat
-        return max(global_step, heartbeat.completed() if heartbeat is not None else 0)
+        return max(global_step, heartbeat.completed_step() if heartbeat is not None else 0)
 
     def _flush(self, *, wait: bool) -> None:
         self._losses.flush(wait=wait)

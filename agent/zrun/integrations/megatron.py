@@ -98,7 +98,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def before_log(*args: Any, **kwargs: Any) -> None:
         """End the step, and record the last rank's values. It is in the last pipeline stage, which has the losses."""
         arguments = log_signature.bind(*args, **kwargs).arguments
-        observers.framework.on_step_end(arguments["iteration"])
+        observers.framework_steps.on_step_end(arguments["iteration"])
         losses = {"loss" if name == "lm loss" else name: loss for name, loss in arguments["loss_dict"].items()}
         other_values = {name: arguments.get(name) for name in ("learning_rate", "grad_norm")}
         logged_values.log(arguments["iteration"], losses | other_values, source=rank.world_size - 1)

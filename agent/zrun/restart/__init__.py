@@ -41,11 +41,11 @@ def install(rank: "RankContext") -> None:
     script.extra_arguments = partial(restart_args.extra_arguments, rank)
     if env.get(env.DRILL) and rank.heartbeat is not None:
         # After the instrumentation of torch, because a fault is injected by the step's number.
-        script.starting.append(lambda _: when_imported("torch", partial(_arm_drill, rank)))
-    script.starting.append(partial(sources.watch, rank))
+        script.start_callbacks.append(lambda _: when_imported("torch", partial(_arm_drill, rank)))
+    script.start_callbacks.append(partial(sources.watch, rank))
     script.workers_have_stepped = hooks.workers_have_stepped
-    script.refusal = hooks.refusal
-    script.failed.append(room.make_room)
+    script.replace_error = hooks.refusal
+    script.error_callbacks.append(room.make_room)
 
 
 def _arm_drill(rank: "RankContext", _torch: ModuleType) -> None:

@@ -52,7 +52,7 @@ class BadSamples:
     def _is_active(self) -> bool:
         if self._training.source is StepSource.SESSION:
             self.guard.disabled = True  # a Session stays in charge for good, so later reads need not ask
-        return not (self._rank.child or self.guard.disabled)  # `child` is set in a fork of the rank
+        return not (self._rank.is_forked_child or self.guard.disabled)  # `is_forked_child` is set in a fork of the rank
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
         """Observe `DataLoader.__init__`, which runs at the `yield`, and register the new loader."""
@@ -67,17 +67,17 @@ class BadSamples:
         """Return the indices to load in the place of the sampler's."""
         if record.is_stream or not self._is_active():
             return indices
-        if (evidence := record.parts.get(PassEvidence)) is None:
+        if (evidence := record.listener_data.get(PassEvidence)) is None:
             evidence = self._roles.begin_pass(iterator)
-            record.parts[PassEvidence] = evidence
-        if bad := self._quarantined.get(evidence.source):
+            record.listener_data[PassEvidence] = evidence
+        if bad := self._quarantined.get(evidence.dataset_name):
             indices = self._replace(iterator, record, indices, bad)
             record.note_request(iterator, indices)
         return indices
 
     def _replace(self, iterator: Any, record: PassRecord, indices: Any, bad: dict[int, BadSample]) -> Any:
         """Return the indices of a batch, with a substitute for each one that is among the `bad` samples."""
-        evidence = record.parts[PassEvidence]
+        evidence = record.listener_data[PassEvidence]
         dataset = iterator._dataset
         batch = samples.as_numbers(indices)  # a list of ints, even if the sampler gives single indices
         # For each position in the batch: its entry in the quarantine, or None if the sample is good.
@@ -91,7 +91,7 @@ class BadSamples:
             if sample is None:
                 continue
             new_batch[position] = choose_substitute(dataset, batch, position, good_positions, sample, bad)
-            evidence.substitutes.add(new_batch[position])
+            evidence.substitute_indices.add(new_batch[position])
             # Tell the verification of resumes that a step with this sample rightly differs from the earlier attempt's.
             samples.replaced.add(str(batch[position]))
         return new_batch if samples.is_batch(indices) else new_batch[0]
@@ -106,17 +106,17 @@ class BadSamples:
         # `rounds` sees whether the script trains between reads, and so learns which loaders it trains on.
         self._roles.rounds.before_read(record)
         _, error = yield
-        evidence = record.parts.get(PassEvidence)
+        evidence = record.listener_data.get(PassEvidence)
 
         if evidence is None:  # `request` has left the pass alone, as with a stream
             self._roles.rounds.after_read(iterator, record, None, has_batch=error is None)
         elif error is None:
             self._roles.rounds.after_read(iterator, record, evidence, has_batch=True)
             # Remember a training sample that could be read, as the spare. Each pass renews it at its first read.
-            if evidence.reads <= 1 or evidence.source not in self._spares:
+            if evidence.read_count <= 1 or evidence.dataset_name not in self._spares:
                 batch = samples.as_numbers(record.indices)
                 if batch and self._roles.role_of(record, evidence) is not LoaderRole.EVALUATION:
-                    self._spares[evidence.source] = batch[0]
+                    self._spares[evidence.dataset_name] = batch[0]
         elif isinstance(error, StopIteration):  # the pass is over
             self._roles.rounds.after_read(iterator, record, evidence, has_batch=False)
         elif isinstance(error, Exception) and _may_be_from_sample(error):
@@ -134,10 +134,10 @@ class BadSamples:
             if (index := samples.index_of(raised)) is not None:
                 samples.attach_read(raised, describe(index, batch, is_fatal=is_fatal))
 
-        # The script may still catch the error. If it does not, `postpone` has `attach` called again, now as fatal. The
+        # The script may still catch the error. If it does not, `defer_until_fatal` has `attach` called again, now as fatal. The
         # sample's index may have been found only by then.
         attach(error, is_fatal=False)
-        samples.postpone(error, attach)
+        samples.defer_until_fatal(error, attach)
 
     def prepare_for_dead_worker(self, iterator: Any, record: PassRecord) -> DescribeRead | None:
         """Return a function that describes the sample on which a loader's worker has died, or None in an evaluation.
@@ -145,7 +145,7 @@ class BadSamples:
         A worker may die while the rank does something else, such as an evaluation, which would mislead `role_of`. So a
         pass that has been trained on counts as training.
         """
-        evidence = record.parts.get(PassEvidence)
+        evidence = record.listener_data.get(PassEvidence)
         if evidence is None or not self._is_active():
             return None
         role = LoaderRole.TRAINING if evidence.is_trained_on else self._roles.role_of(record, evidence)
@@ -157,7 +157,7 @@ class BadSamples:
 
     def _prepare_description(self, iterator: Any, record: PassRecord, role: LoaderRole) -> Callable[..., FailedRead]:
         """Return a function that describes a bad sample of this pass. It does not keep the iterator alive."""
-        evidence = record.parts[PassEvidence]
+        evidence = record.listener_data[PassEvidence]
         dataset = iterator._dataset
         may_start_training = self._roles.may_start_training(iterator, record, evidence)
 
@@ -166,12 +166,12 @@ class BadSamples:
             # so of the only loader that its optimizer can be meant for.
             is_training = role is LoaderRole.TRAINING or (is_fatal and may_start_training and has_optimizer())
             return FailedRead(
-                source=evidence.source,
+                source=evidence.dataset_name,
                 index=innermost_index(dataset, index),
                 # Samples are read in order, so the batch's first one is readable if a later one has raised.
-                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(evidence.source),
+                spare=batch[0] if index in batch and index != batch[0] else self._spares.get(evidence.dataset_name),
                 is_training=is_training,
-                is_substitute=index in evidence.substitutes,
+                is_substitute=index in evidence.substitute_indices,
             )
 
         return describe

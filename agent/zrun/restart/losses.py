@@ -86,9 +86,9 @@ class LossMonitor:
         """Call on every rank at the end of a step. Raises BadLossError on all ranks if it was bad on any."""
         problem = self._judge_loss() or self._guard.wrap(self._judge_weights)()
         # The maximum of a flag over all ranks says whether any rank has set it.
-        any_has_loss, any_has_problem = self._consensus.largest([self._loss is not None, problem is not None])
+        any_has_loss, any_has_problem = self._consensus.all_reduce_max([self._loss is not None, problem is not None])
         if any_has_problem:
-            problems = _find_origins(self._consensus.problems(problem))
+            problems = _find_origins(self._consensus.gather_errors(problem))
             raise BadLossError(
                 f"the loss of step {step} is {next(iter(problems.values()))} on {self._name_ranks(problems)}"
             )
@@ -109,12 +109,12 @@ class LossMonitor:
         if optimizer is None:  # a framework only announces the beginning of a step
             return
         if optimizer not in self._began_healthy:
-            self._began_healthy[optimizer] = not _has_nan(live_objects.optimized([optimizer]).values())
+            self._began_healthy[optimizer] = not _has_nan(live_objects.optimized_tensors([optimizer]).values())
         if self._began_healthy[optimizer]:
             self._updated.add(optimizer)
 
     def _judge_weights(self) -> str | None:
-        weights = live_objects.optimized(self._updated).values()
+        weights = live_objects.optimized_tensors(self._updated).values()
         self._updated.clear()
         return _NAN_WEIGHTS if _has_nan(weights) else None
 

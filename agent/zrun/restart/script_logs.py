@@ -35,7 +35,7 @@ class ScriptLogs:
         self.lock = threading.RLock()
         """Held during a flush, so that a forked child does not inherit a locked file."""
 
-    def opened(self, file: Any) -> None:
+    def track_opened_file(self, file: Any) -> None:
         is_text = isinstance(file, io.TextIOWrapper)
         buffer = file.buffer if is_text else file
         if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (is_text or "a" in buffer.mode):
@@ -70,12 +70,12 @@ class _Open:
 
     def __init__(self, rank: RankContext, logs: ScriptLogs, original: Callable[..., Any]) -> None:
         self._open = original
-        # `dynamo.hidden` and `dynamo.skipped` keep torch.compile from tracing zrun's code.
-        self._opened = dynamo.hidden(Guard("flushing of log files", rank.warn).wrap(logs.opened))
+        # `dynamo.hide_from_compiler` and `dynamo.never_compile_frame` keep torch.compile from tracing zrun's code.
+        self._opened = dynamo.hide_from_compiler(Guard("flushing of log files", rank.warn).wrap(logs.track_opened_file))
         functools.update_wrapper(self, self._open)
         self.__module__ = "builtins"
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         try:
             file = self._open(*args, **kwargs)

@@ -50,7 +50,7 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory. A hook in restart/sources.py calls `read` or `written` for each opened file.
+    or lie below the working directory. A hook in restart/sources.py calls `note_file_read` or `note_file_written` for each opened file.
     """
 
     def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
@@ -72,13 +72,17 @@ class Sources:
         """The thread that does the writing, so that a stalled file system does not hold the script up for long."""
         return StorageThread()
 
-    def edited(self) -> list[str]:
+    def detect_edited_files(self) -> list[str]:
         """Return the files that differ from the previous attempt's record, and keep their new digests for this one."""
         previous = sources.read(self._record)
-        self._digests = sources.digests(previous)  # the same files, as they are now
-        return [file for file in sources.edited(previous, self._digests) if not self._run.result_mark(file).exists()]
+        self._digests = sources.hash_files(previous)  # the same files, as they are now
+        return [
+            file
+            for file in sources.find_edited_files(previous, self._digests)
+            if not self._run.result_mark(file).exists()
+        ]
 
-    def read(self, name: str) -> None:
+    def note_file_read(self, name: str) -> None:
         """Record a file that the script reads before its first step, if it looks like settings."""
         file = _absolute(name)
         if file.endswith(".pyc") or not self._may_be_settings(file):
@@ -100,7 +104,7 @@ class Sources:
         parts = file.removeprefix(self._below_workdir).split("/")
         return not any(part.startswith(".") or part in ("site-packages", "__pycache__") for part in parts)
 
-    def written(self, name: str) -> None:
+    def note_file_written(self, name: str) -> None:
         """Give a result mark to a file that the script writes."""
         file = _absolute(name)
         # A change to a module that is in use counts as an edit, even if the script has made it.
@@ -138,7 +142,7 @@ class Sources:
     def add(self, files: Iterable[str]) -> None:
         """Add the digests of those files that are new to the record, and write it."""
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
-            self._digests |= sources.digests(file for file in files if file not in self._digests)
+            self._digests |= sources.hash_files(file for file in files if file not in self._digests)
             self._storage.post(partial(_replace, self._record, json.dumps(self._digests)))
 
     def poll(self, _at_boundary: bool) -> None:

@@ -48,7 +48,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return
 
-        edited = rank_sources.edited()
+        edited = rank_sources.detect_edited_files()
         _edited[:] = edited
         if "code" not in rank.settings.allow_changed:
             for file in edited:
@@ -75,7 +75,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     def audit(event: str, args: tuple[Any, ...]) -> None:
         """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
         is_open = event == "open"
-        if rank.child or not _on_any_rank:  # a fork of the rank, or the script has not started yet
+        if rank.is_forked_child or not _on_any_rank:  # a fork of the rank, or the script has not started yet
             return
         name = args[0] if is_open else args[1]  # the target of a rename
         if not isinstance(name, str | os.PathLike):
@@ -83,8 +83,10 @@ def install(patches: Patches, rank: RankContext) -> None:
 
         is_write = not is_open or args[2] & (os.O_WRONLY | os.O_RDWR)
         if is_write:
-            _on_any_rank[0].written(os.fsdecode(name))
-        elif _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed():  # before the first step
-            _on_first_rank[0].read(os.fsdecode(name))
+            _on_any_rank[0].note_file_written(os.fsdecode(name))
+        elif (
+            _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed_step()
+        ):  # before the first step
+            _on_first_rank[0].note_file_read(os.fsdecode(name))
 
-    patches.listen(Guard("the audit of settings files", rank.warn).wrap(audit))
+    patches.on_audit_events(Guard("the audit of settings files", rank.warn).wrap(audit))

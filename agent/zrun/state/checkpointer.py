@@ -50,7 +50,7 @@ class Checkpointer:
         restore         loads the newest snapshot or checkpoint
         claim           fences off earlier attempts
 
-    Each save begins with `request`, which copies the state and starts the write, and ends with `settle`, which returns
+    Each save begins with `request`, which copies the state and starts the write, and ends with `wait_for_result`, which returns
     its result. In between, the save is *in flight*. `save` does both.
     """
 
@@ -107,7 +107,7 @@ class Checkpointer:
         self._replicas = Replicas(self._consensus, on_divergence, writers)
         self._writers = writers
         """The ranks that can write to the directory, or None if all can."""
-        self.frozen: FrozenTensors | None = None
+        self.frozen_tensors: FrozenTensors | None = None
         """Set by `track_frozen`, on all ranks or on none."""
         self._measured_replicas: Comparison | None = None
         """Which ranks held equal shards when `capture` last measured the state's size."""
@@ -161,22 +161,22 @@ class Checkpointer:
     # The start of an attempt
 
     def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
-        """Set `frozen` if at least `least_bytes` are frozen. All ranks must call this, before any restore.
+        """Set `frozen_tensors` if at least `least_bytes` are frozen. All ranks must call this, before any restore.
 
         With `may_store`, frozen tensors that the base model's files lack are written once, to a store in the directory.
         """
         self.untrack_frozen()
         # Take the maximum over all ranks, so that they decide alike. One rank's refusal to store counts for all.
-        size, refused = self._consensus.largest([frozen_bytes(train_state), not may_store])
+        size, refused = self._consensus.all_reduce_max([frozen_bytes(train_state), not may_store])
         if size >= least_bytes:
             store = None if refused or self.unshared else store_in(self.directory)
-            self.frozen = FrozenTensors(train_state, self._consensus, store, self._warn, self._writers)
+            self.frozen_tensors = FrozenTensors(train_state, self._consensus, store, self._warn, self._writers)
 
     def untrack_frozen(self) -> None:
         """Stop tracking frozen tensors, as at the end of a training."""
-        if self.frozen is not None:
-            self.frozen.close()
-        self.frozen = None
+        if self.frozen_tensors is not None:
+            self.frozen_tensors.close()
+        self.frozen_tensors = None
 
     def roll_back(self, step: int) -> None:
         """Make the checkpoint of `step` the job's newest state. All ranks must call this, before `preview`.
@@ -253,7 +253,7 @@ class Checkpointer:
     def save(self, train_state: TrainState, progress: Progress, fingerprint: dict[str, Any]) -> SaveResult:
         """Save the state of the finished step and wait until it is durable. All ranks must call this."""
         self.request(train_state, progress, fingerprint)
-        saved = self.settle()
+        saved = self.wait_for_result()
         assert saved is not None
         return saved
 
@@ -263,14 +263,14 @@ class Checkpointer:
         If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
-        # `state.replicas` stays the same object until the ranks' shards change in layout or in which of them are equal.
-        if state.replicas is not self._measured_replicas:
-            self._measured_replicas = state.replicas
+        # `state.replica_comparison` stays the same object until the ranks' shards change in layout or in which of them are equal.
+        if state.replica_comparison is not self._measured_replicas:
+            self._measured_replicas = state.replica_comparison
             world_size = self._consensus.world_size
-            replica_counts = [len(equal) for equal in state.replicas.equal]
+            replica_counts = [len(equal) for equal in state.replica_comparison.equal_ranks]
             sizes = save_reserve.measure(state.shards, replica_counts, train_state.parameters(), world_size)
             allowance.report_state(sizes, this_node(world_size).host_ranks)
-            if misfits := train_state.misfits():
+            if misfits := train_state.unrestorable_changes():
                 self._on_misfit(misfits)
         return state
 
@@ -303,8 +303,8 @@ class Checkpointer:
             raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
 
         state = state or self.capture(train_state, progress)
-        frozen = self.frozen if plan.omit_frozen else None
-        omitted = frozen.omitted(state, plan.stop_by) if frozen is not None else {}
+        frozen = self.frozen_tensors if plan.omit_frozen else None
+        omitted = frozen.omitted_content_ids(state, plan.stop_by) if frozen is not None else {}
 
         # To *stage* the state is to copy it to host buffers, which may have to be allocated first.
         bytes_to_allocate = 0 if copy else self._saver.missing_bytes(state, omitted)
@@ -319,13 +319,13 @@ class Checkpointer:
         self._may_write.clear()
         self._background.start(lambda: self._commit_in_background(staged, identity, claim, flight, hold_s))
         self._flight = flight
-        if staged.live:  # there was no memory for a copy, so the write reads the script's own tensors
+        if staged.uses_live_tensors:  # there was no memory for a copy, so the write reads the script's own tensors
             self._wait_for_live(staged)
 
     def _fits(self, size: int) -> bool:
         """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
         limit = staging_limit() if size else 0  # before the exchange, while no rank has allocated yet
-        sizes = self._consensus.numbers(size)
+        sizes = self._consensus.gather_integers(size)
         return not size or sum(sizes[rank] for rank in this_node(len(sizes)).ranks) <= limit
 
     def _wait_for_live(self, staged: StagedState) -> None:
@@ -340,7 +340,7 @@ class Checkpointer:
     def _commit_in_background(
         self, staged: StagedState, identity: JobIdentity, claim: FencingToken, flight: SaveOutcome, hold_s: float
     ) -> None:
-        """Write and commit in the background. Any exception is stored for `settle`."""
+        """Write and commit in the background. Any exception is stored for `wait_for_result`."""
         self._may_write.wait(hold_s)
         # The save's duration includes the copy in `request` (`blocked_s`), but not the hold. So backdate its start: a
         # copy of 2 s, a hold of 5 s and a write of 10 s make a save of 12 s.
@@ -352,25 +352,25 @@ class Checkpointer:
                 path, size = self._saver.commit(staged, identity, claim)
             finally:
                 flight.write_s = time.monotonic() - started - flight.blocked_s
-            if staged.live:  # there was no copy, so training has waited for the write too
+            if staged.uses_live_tensors:  # there was no copy, so training has waited for the write too
                 flight.blocked_s = time.monotonic() - started
 
-            self._saver.doing = "is pruning old checkpoints"
+            self._saver.save_stage_text = "is pruning old checkpoints"
             pruned = self._prune()
             flight.saved = SaveResult(path, flight.step, size, time.monotonic() - started, pruned)
         except BaseException as error:
             flight.error = error
 
-        self._saver.doing = ""
-        # Any other error, such as that of a collective with a dead peer, is only raised by `settle`.
+        self._saver.save_stage_text = ""
+        # Any other error, such as that of a collective with a dead peer, is only raised by `wait_for_result`.
         if flight.error is None or isinstance(flight.error, CheckpointError):
             self._on_end(flight)
 
     def _share_conditions(self, identity: JobIdentity, staged: StagedState) -> tuple[bool | None, bool]:
         """Return whether all ranks' losses are finite, or None if none has one, and whether any rank lacks a copy."""
-        facts = [identity.finite_loss is False, identity.finite_loss is True, staged.live]
-        # `back` is the background thread's Consensus. The maximum over all ranks acts as an "or".
-        any_non_finite, any_finite, any_live = self._saver.back.largest(facts)
+        facts = [identity.finite_loss is False, identity.finite_loss is True, staged.uses_live_tensors]
+        # `background_consensus` is the background thread's Consensus. The maximum over all ranks acts as an "or".
+        any_non_finite, any_finite, any_live = self._saver.background_consensus.all_reduce_max(facts)
         has_loss = any_non_finite or any_finite
         return (not any_non_finite if has_loss else None), bool(any_live)
 
@@ -388,7 +388,7 @@ class Checkpointer:
     # The save in flight
 
     @property
-    def in_flight(self) -> int | None:
+    def in_flight_step(self) -> int | None:
         """The step of the save that was requested and not yet settled."""
         return self._flight.step if self._flight is not None else None
 
@@ -398,9 +398,9 @@ class Checkpointer:
         return self._flight.staged_bytes if self._flight is not None else 0
 
     @property
-    def doing(self) -> str:
+    def save_stage_text(self) -> str:
         """A description of the current stage of the save in flight."""
-        return self._saver.doing
+        return self._saver.save_stage_text
 
     def start_writing(self) -> None:
         """Stop holding back the save in flight."""
@@ -413,7 +413,7 @@ class Checkpointer:
             self.start_writing()
         return self._background.wait(within_s)
 
-    def settle(self) -> SaveResult | None:
+    def wait_for_result(self) -> SaveResult | None:
         """Wait for the save in flight and return its result, or None if there is none.
 
         Raises CheckpointError on every rank if the save failed, or the collective's RuntimeError if a peer died.
@@ -424,8 +424,8 @@ class Checkpointer:
             return None
         if flight.error is not None:
             raise flight.error
-        if self.frozen is not None:
-            self.frozen.save_ended()
+        if self.frozen_tensors is not None:
+            self.frozen_tensors.save_ended()
         return flight.saved
 
     def release_buffers(self) -> None:

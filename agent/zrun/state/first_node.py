@@ -18,7 +18,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage, mounts
 from zrun.core.storage.local import LocalDisk
-from zrun.core.storage.path import StoragePath, within
+from zrun.core.storage.path import StoragePath, path_relative_to
 from zrun.core.storage.protocol import NewFile, OpenFile, OpenFolder
 from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.open_files import SnapshotFiles, read_range
@@ -51,7 +51,7 @@ def connect(consensus: Consensus, directory: StoragePath) -> range | None:
 
     # The directory is unshared if any rank finds that it lies in a run directory that the nodes do not share.
     is_unshared = bool(unshared_dir) and str(directory).startswith(unshared_dir)
-    answers_of_all_ranks = consensus.numbers(is_unshared)
+    answers_of_all_ranks = consensus.gather_integers(is_unshared)
     if not any(answers_of_all_ranks):
         return None
 
@@ -101,7 +101,7 @@ class FirstNodeDisk(LocalDisk):
     @contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:  # noqa: ARG002
         with _RemoteFolder({}) as remote:  # it has no local files
-            remote.folder = within(folder, self._directory)
+            remote.folder = path_relative_to(folder, self._directory)
             yield remote
 
     @contextmanager

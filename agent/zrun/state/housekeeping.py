@@ -36,7 +36,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_step: int, war
 
 def _sweep(directory: StoragePath, attempt: int, warn: Warn) -> None:
     try:
-        swept = commit.sweep(directory, attempt, warn)
+        swept = commit.delete_leftovers(directory, attempt, warn)
     except OSError as error:  # a removal begins with a rename, which may fail on a full disk; leftovers are harmless
         warn(f"unfinished saves of earlier attempts could not be removed: {error}")
     else:

@@ -92,7 +92,7 @@ class NewestState:
             ignore_other_jobs=self.starts_elsewhere,
             committed=None if self.starts_elsewhere else self._committed,
         )
-        if result.progress is None and snapshots.overwritten:
+        if result.progress is None and snapshots.has_modified_state:
             raise CheckpointError(
                 f"a snapshot was only partly loaded, and {self.directory} has no checkpoint to fall back to",
                 hint="launch the job again to start from step 0",

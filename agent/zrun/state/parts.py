@@ -19,7 +19,7 @@ class Parts:
     The parts are dealt out to the ranks in turn. `consensus` carries one value per rank at a time, so an exchange may
     take several rounds. With 5 parts and 2 ranks:
 
-                 `own`      round 0   round 1   round 2
+                 `own_parts`      round 0   round 1   round 2
         rank 0   0, 2, 4    part 0    part 2    part 4
         rank 1   1, 3       part 1    part 3    None
     """
@@ -27,12 +27,12 @@ class Parts:
     def __init__(self, consensus: Consensus, count: int | None = None) -> None:
         self.consensus = consensus
         self.count = consensus.world_size if count is None else count
-        self.own = range(consensus.rank, self.count, consensus.world_size)
+        self.own_parts = range(consensus.rank, self.count, consensus.world_size)
         self._round_starts = range(0, self.count, consensus.world_size)
         """The first part of each round."""
 
     def collect(self, values: Sequence[Any]) -> list[Any]:
-        """Send `values`, one for each of this rank's `own` parts. On rank 0, return the values of all parts.
+        """Send `values`, one for each of this rank's `own_parts` parts. On rank 0, return the values of all parts.
 
         The other ranks get a list of None. Equal values of one round arrive as the same object.
         """
@@ -41,8 +41,8 @@ class Parts:
             collected += self.consensus.gather_on_rank_zero(values[index] if index < len(values) else None)
         return collected[: self.count]
 
-    def answer(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
-        """Call `plan` on rank 0, which gives an answer for every part. Return the answers for this rank's `own` parts.
+    def compute_and_scatter(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
+        """Call `plan` on rank 0, which gives an answer for every part. Return the answers for this rank's `own_parts` parts.
 
         If `plan` raises, every rank raises CheckpointError.
         """
@@ -60,9 +60,9 @@ class Parts:
             received.append(self.consensus.scatter(answers[start : start + self.consensus.world_size]))
             if isinstance(received[-1], dict) and _FAILED in received[-1]:
                 raise CheckpointError(received[-1][_FAILED])
-        return received[: len(self.own)]
+        return received[: len(self.own_parts)]
 
-    def announce(self, plan: Callable[[], Any]) -> Any:
-        """Like `answer`, with one result for all ranks."""
+    def compute_and_broadcast(self, plan: Callable[[], Any]) -> Any:
+        """Like `compute_and_scatter`, with one result for all ranks."""
         # Without a count, each rank has exactly one part.
-        return Parts(self.consensus).answer(lambda: [plan()] * self.consensus.world_size)[0]
+        return Parts(self.consensus).compute_and_scatter(lambda: [plan()] * self.consensus.world_size)[0]

@@ -30,7 +30,7 @@ class Guard:
         self._on_error: Callable[[Exception], None] = functools.partial(_warn_disabled, name, warn)
 
     @classmethod
-    def calling(cls, on_error: Callable[[Exception], None]) -> "Guard":
+    def with_error_handler(cls, on_error: Callable[[Exception], None]) -> "Guard":
         """Return a guard that passes its first error to `on_error`, in the place of the warning."""
         guard = cls("", print)
         guard._on_error = on_error

@@ -93,10 +93,10 @@ def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleTyp
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
     """Install all of a feature, or else nothing of it.
 
-    `rank.child` marks the context that a fork has inherited, which gets nothing. A worker that zrun watches has a new
+    `rank.is_forked_child` marks the context that a fork has inherited, which gets nothing. A worker that zrun watches has a new
     context of its own.
     """
-    if not feature.installer or rank.child:
+    if not feature.installer or rank.is_forked_child:
         return None
 
     def switch_off(error: Exception) -> None:
@@ -105,7 +105,7 @@ def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> 
         patches.switch_off(feature.name, f"of an error ({summarize(error)})")
 
     feature_patches: patches.Patches | None = None
-    with Guard.calling(switch_off):
+    with Guard.with_error_handler(switch_off):
         feature_patches = patches.acquire(feature.name, module)
         if feature_patches is None:  # the feature is off
             return None
@@ -127,7 +127,7 @@ class _UnseenSteps:
         rank = self._rank
         if rank.heartbeat is None:
             return
-        sees_steps = rank.heartbeat.completed() or rank.has_flag(Flag.USES_SESSION) or patches.is_on("steps")
+        sees_steps = rank.heartbeat.completed_step() or rank.has_flag(Flag.USES_SESSION) or patches.is_on("steps")
         if not sees_steps:
             self._suspended = True
             rank.raise_flag(Flag.REPLACED)  # as after an exec, the watchdog then expects no progress

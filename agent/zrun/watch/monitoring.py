@@ -47,7 +47,7 @@ def start(rank: RankContext) -> None:
         # This tells the agent that it may now ask for stack dumps.
         rank.raise_flag(Flag.DUMP_READY)
     # These callbacks run just before the script starts.
-    script_hooks_of(rank).starting.append(lambda _: _await_torch(rank))
+    script_hooks_of(rank).start_callbacks.append(lambda _: _await_torch(rank))
 
 
 def start_in_worker(rank: RankContext, folder: Path) -> Callable[[], None]:

@@ -25,12 +25,12 @@ class Observers:
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         self.rank = rank
         self.training = training_of(rank)
-        self.optimizers = optimizer_steps_of(rank)
-        self.framework = framework_steps_of(rank)
+        self.optimizer_steps = optimizer_steps_of(rank)
+        self.framework_steps = framework_steps_of(rank)
         self.guard = Guard(patches.feature.name, rank.warn)
         self._patches = patches
 
-    def uses(self, target: str) -> bool:
+    def is_hook_enabled(self, target: str) -> bool:
         """Return whether the feature's hook on `target` is on."""
         return self._patches.uses(target)
 
@@ -46,7 +46,7 @@ class Observers:
 
         previous_phase = rank.phase()
         if previous_phase == (phase, name):
-            rank.progressed()
+            rank.report_progress()
         else:
             rank.enter_phase(phase, name)
 
@@ -56,7 +56,7 @@ class Observers:
                 # Note on the exception in which phase it was raised, before that phase is left.
                 report.record_origin(rank, error)
         finally:
-            if previous_phase != (phase, name) and not rank.over:
+            if previous_phase != (phase, name) and not rank.has_script_ended:
                 rank.enter_phase(*previous_phase)
 
     def as_phase(self, target: str, phase: Phase, name: str = "") -> None:
@@ -84,9 +84,9 @@ class Observers:
         """Do not count the optimizer steps within the target, which are not training."""
 
         def ignore(*_: Any, **__: Any) -> Observation:
-            self.optimizers.ignore_steps = True
+            self.optimizer_steps.ignore_steps = True
             yield
-            self.optimizers.ignore_steps = False
+            self.optimizer_steps.ignore_steps = False
 
         self.attach(target, ignore)
 

@@ -15,21 +15,21 @@ class ScriptHooks:
     """A layer's `install` adds to these, and the bootstrap uses them in the order in which they stand here."""
 
     def __init__(self, _rank: RankContext) -> None:
-        self.preparing: list[Callable[[list[str]], object]] = []
+        self.prepare_callbacks: list[Callable[[list[str]], object]] = []
         """Called with the script's own arguments, once the features of the hook table are installed."""
         self.extra_arguments: Callable[[], list[str]] = list
         """Returns the arguments that this attempt adds. By default there are none."""
-        self.starting: list[Callable[[list[str]], object]] = []
+        self.start_callbacks: list[Callable[[list[str]], object]] = []
         """Called with all its arguments, just before the script runs."""
         self.code_editors: list[Callable[[CodeType], CodeType]] = []
         """Each may replace the script's code."""
-        self.surrounding: list[AbstractContextManager[None]] = []
+        self.context_managers: list[AbstractContextManager[None]] = []
         """The context managers within which the script runs."""
         self.workers_have_stepped: Callable[[], bool] = bool
         """Returns whether a process that the script has started has taken a step. The default returns False."""
-        self.refusal: Callable[[BaseException | None], BaseException | None] = lambda _: None
+        self.replace_error: Callable[[BaseException | None], BaseException | None] = lambda _: None
         """Gets the error that has ended the script, if any. Returns the error to report in its place, if any."""
-        self.failed: list[Callable[[BaseException], object]] = []
+        self.error_callbacks: list[Callable[[BaseException], object]] = []
         """Called with the script's error, before that is reported."""
 
 

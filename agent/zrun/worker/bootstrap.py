@@ -73,7 +73,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
     hooks = script_hooks_of(rank)
     try:
         with own_modules.without_script_dir():
-            for prepare in hooks.preparing:
+            for prepare in hooks.prepare_callbacks:
                 prepare(arguments)
             arguments = _prepare_script(rank, host, arguments)
 
@@ -81,17 +81,17 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
             seeds.seed_script(rank, arguments)
-        for start in hooks.starting:
+        for start in hooks.start_callbacks:
             start(arguments)
         rank.enter_phase(Phase.SETUP)
         _prepare_imports(rank, hide_preloaded)
 
         with host.running(), contextlib.ExitStack() as layers:
-            for context in hooks.surrounding:
+            for context in hooks.context_managers:
                 layers.enter_context(context)
             script()
         # The script has returned without an error, but a layer may still object, as to a refused resume.
-        if refusal := hooks.refusal(None):
+        if refusal := hooks.replace_error(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         # `handle_uncaught` reports and prints the error, and returns the SystemExit or KeyboardInterrupt to exit with.
@@ -159,7 +159,7 @@ def _connect_output(rank: RankContext, folder: Path) -> None:
     """Send stdout and stderr to the shim, which copies them to *spool* files."""
     output.reopen(folder, rank.rank)
     # The rank writes markers into both streams, which attribute the output to steps.
-    rank.spools = {
+    rank.output_streams = {
         descriptor: MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor)) for descriptor in (1, 2)
     }
     rank.stderr_spool = spool_path(folder, rank.rank, 2)
@@ -175,7 +175,7 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     has_agent = rank.heartbeat is not None and bool(folder)
     if not has_agent:
         # Environment variables may have such placeholders too, which an agent would have filled in.
-        env.change(reveal_variables(env.without_own(env.snapshot())))
+        env.set_or_unset(reveal_variables(env.without_zrun_variables(env.snapshot())))
         return arguments
 
     launcher_variables.apply(rank)  # such as TORCHELASTIC_RESTART_COUNT

@@ -48,7 +48,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     # The parameters are named as in os.execve, which accepts them as keywords.
     def watched_execve(_original: object, /, path: Any, argv: Any, env: Any) -> Any:
-        if rank.child or rank.heartbeat is None:  # a fork of the rank, or a rank without an agent
+        if rank.is_forked_child or rank.heartbeat is None:  # a fork of the rank, or a rank without an agent
             return execve(path, argv, env)
         argv, env = redirected(path, argv, env) or (argv, env)
         with guard:

@@ -35,7 +35,7 @@ _SLOW_FLUSH_S: Final = 1.0
 
 
 def report_finished(rank: RankContext, status: int = 0) -> None:
-    rank.over = True  # later exceptions, as in exit handlers, are not reported
+    rank.has_script_ended = True  # later exceptions, as in exit handlers, are not reported
     script_kinds_of(rank).warn()  # of job fields that have no effect on this kind of script
     errors_report.send_finished(rank, status)
 
@@ -76,26 +76,26 @@ def _has_finished(error: BaseException) -> bool:
 def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
     """Return the error to report in place of the script's outcome, if any.
 
-    A restarted script may decline to train, for example because its output folder exists. `refusal` then returns an
+    A restarted script may decline to train, for example because its output folder exists. `replace_error` then returns an
     error that has zrun remove the obstacle and start the script again.
     """
     if _has_finished(error):
-        return script_hooks_of(rank).refusal(error)
+        return script_hooks_of(rank).replace_error(error)
     if errors_report.is_failure(error):
         # The host has an error for a command that has failed after it ran a launcher, and so must not be restarted.
-        return host.failure() or script_hooks_of(rank).refusal(error)
+        return host.failure() or script_hooks_of(rank).replace_error(error)
     return None
 
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:
     # Hide zrun's frames from the tracebacks: those that started the script, and those of its hooks in libraries.
     error.__traceback__ = without_our_frames(error)
-    for chained_error in errors_report.chain(error):
+    for chained_error in errors_report.exception_chain(error):
         hook_frames.remove_from(chained_error)
     if _has_finished(error):
         report_finished(rank, errors_report.exit_code_of(error))
-    elif errors_report.is_failure(error) and not rank.child:  # a fork's failure is not the rank's
-        for listener in script_hooks_of(rank).failed:
+    elif errors_report.is_failure(error) and not rank.is_forked_child:  # a fork's failure is not the rank's
+        for listener in script_hooks_of(rank).error_callbacks:
             listener(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))
         errors_report.write_error_file(error)
@@ -108,7 +108,7 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     """
     if rank.heartbeat is None:
         return  # there is no agent, and Python flushes them at exit
-    rank.over = True
+    rank.has_script_ended = True
     recorder_of(rank).flush()  # the rank's metrics
     # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
     with contextlib.suppress(Exception):

@@ -84,7 +84,7 @@ class JobInput:
             spec,
             file,
             zrun,
-            again=(*launch_options, *flags),
+            forwarded_options=(*launch_options, *flags),
             arguments=tuple(self.arguments),
             text=self.text,
             variables=plain_variables,

@@ -19,7 +19,7 @@ def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -
     """Job ids and names for the shell's completion."""
     from zrun.client import registry
 
-    known = registry.known()
+    known = registry.list_runs()
     words = dict.fromkeys([*(entry.job for entry in known), *(entry.name for entry in known)])
     return [word for word in words if word.startswith(begun)]
 

@@ -25,7 +25,7 @@ from zrun.cli.commands.running.torchrun_form import Request
 from zrun.cli.launcher import descriptors
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
-from zrun.cli.output.verdict import own_status
+from zrun.cli.output.verdict import command_exit_status
 from zrun.cli.takeover_request import read_launch
 from zrun.client.lookup import Target
 from zrun.client.stored import read_verdict
@@ -83,7 +83,7 @@ def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
         for name, value in context.secret_values(env.snapshot()).items()
         if name in context.fields["secrets"] or any(reference_to(name) in word for word in launch.words)
     }
-    env.change(secrets)
+    env.set_or_unset(secrets)
     return secrets
 
 
@@ -108,7 +108,7 @@ def _warn_not_watched(launch: Launch, error: Exception, secrets: dict[str, str])
     why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
     redactor = Redactor(secrets.values())
     line = shlex.join(map(redactor.text, launch.words))
-    console.say(f"zrun: warning: this launch is not watched ({redactor.shortened(why)}): {line}", "yellow")
+    console.say(f"zrun: warning: this launch is not watched ({redactor.redact_around_ellipses(why)}): {line}", "yellow")
 
 
 def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> None:
@@ -117,10 +117,10 @@ def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> N
         host = Target(context.job, context.name, RunFolder(Path(context.runs, context.job)))
         with suppress(ZrunError), host.client() as client:  # otherwise it ends as preempted
             client.send_command(context.job, "stop", {})
-    folder.end(code)
+    folder.request_exit(code)
     # Pass SIGTERM on to the launches that run beside this one, without being ended by it ourselves.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    folder.relay(signal.SIGTERM)
+    folder.relay_signal(signal.SIGTERM)
 
 
 def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
@@ -134,7 +134,7 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
         part.activity = _describe(request.spec)
-        if not (part.is_first or request.spec.joins_tasks):  # the first node says so as it starts the job
+        if not (part.is_first or request.spec.nodes_are_srun_tasks):  # the first node says so as it starts the job
             console.say(f"zrun: {part.activity}")
         if part.is_first and context.launch_warning:
             console.say(f"zrun: warning: {context.launch_warning}", "yellow")
@@ -145,8 +145,8 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
 
     part.finish(code)  # records a success, so that the launch can be skipped next time
-    # `own_status` is not 0 if the program itself has exited with a status of its choice.
-    has_program_chosen_code = part.folder is not None and own_status(read_verdict(part.folder))
+    # `command_exit_status` is not 0 if the program itself has exited with a status of its choice.
+    has_program_chosen_code = part.folder is not None and command_exit_status(read_verdict(part.folder))
     # If the program has only started further launches, those are the real runs, and `finish_host` removes this one.
     code = in_front.finish_host(part.folder, code) if node is None else code
     if has_program_chosen_code:
@@ -160,17 +160,17 @@ def _describe(spec: JobSpec) -> str:
     shown = console.one_line(shlex.join(typed), 100)
     if spec.torchrun is not None and spec.torchrun.is_stage:
         return f"running {shown} as a job, because it imports Lightning"
-    if spec.joins_tasks:
+    if spec.nodes_are_srun_tasks:
         return f"running {shown} as one job of {spec.nodes_max} tasks"
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"
     return f"taking over the launch of {shown}, with {ranks} here"
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:
-    """Return this node's name among those of the launch. `request.meeting` is their rendezvous, or None on one node."""
-    if request.meeting is None or node is None or node.first:
+    """Return this node's name among those of the launch. `request.node_rendezvous` is their rendezvous, or None on one node."""
+    if request.node_rendezvous is None or node is None or node.hosts_coordinator:
         return FIRST_NODE
-    return str(request.meeting.node_rank or env.get("SLURM_PROCID") or socket.gethostname())
+    return str(request.node_rendezvous.node_rank or env.get("SLURM_PROCID") or socket.gethostname())
 
 
 if __name__ == "__main__":

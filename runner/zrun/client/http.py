@@ -57,7 +57,7 @@ class Client:
         self._http.close()
 
     @property
-    def page(self) -> str:
+    def dashboard_login_url(self) -> str:
         """The dashboard's login URL. The token is in the fragment, so it never reaches a server log."""
         return f"{self.address}/login#token={self.token}" if self.token else self.address
 

@@ -49,7 +49,7 @@ def read_logs(
         # These lines end where the follower begins, so that none is shown twice.
         yield from merge.last_lines(target.folder, attempts, wanted, tail or None, follower)
     if follower is not None:
-        yield from _follow(target, follower.new, _POLL_S, only_attempt)
+        yield from _follow(target, follower.read_new_lines, _POLL_S, only_attempt)
 
 
 def _first_error(
@@ -154,7 +154,7 @@ def _from_coordinator(
     filters = {
         "node": wanted.node,
         "level": wanted.level,
-        "since": wanted.oldest or None,
+        "since": wanted.earliest_timestamp or None,
         "stream": wanted.stream,
         "rank": ",".join(map(str, sorted(wanted.ranks))) if wanted.ranks else None,
         "grep": wanted.grep.pattern if wanted.grep else None,

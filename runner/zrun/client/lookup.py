@@ -47,7 +47,7 @@ class EndedCommandError(NotFoundError):
             f"job {launch.host!r} has ended, and only the runs of its launches remain",
             f"its last launch is {launch.job}",
         )
-        self.launch = launch.job
+        self.launch_job_id = launch.job
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Target:
         if elsewhere := self._hint_if_on_other_host():
             return elsewhere
         standing = slurm_queue.look_up(self.folder)
-        if standing is not None and standing.is_held:  # its Slurm job may yet continue it
+        if standing is not None and standing.may_continue_run:  # its Slurm job may yet continue it
             return f"{standing.describe()}; follow it with `zrun logs -f {self.job}`, or give `zrun stop {self.job}`"
 
         return suggest_resume(self.job, self.folder, self.read_verdict(), standing)
@@ -112,13 +112,13 @@ class Target:
 
     def verdict_json(self) -> dict[str, Any]:
         """Return the contents of verdict.json as they are; {} if there are none."""
-        return read_json(self.folder.verdict) if self.folder else {}
+        return read_json(self.folder.verdict_file) if self.folder else {}
 
     def crash_loop(self) -> str:
         """Which of the run's own processes keeps crashing and why, according to its supervisor; empty if none."""
         return read_supervisor(self.folder)["crash_loop"] if self.folder else ""
 
-    def final(self) -> bool:
+    def has_final_state(self) -> bool:
         return self.folder is not None and read_state(self.folder) in FINAL
 
     def status(self) -> StatusView:
@@ -154,7 +154,7 @@ class Target:
             return status
         stored = self._stored_status()  # the run may have moved on while Slurm was asked
         status = standing.apply(stored)
-        if not standing.is_held and status["state"] != stored["state"]:
+        if not standing.may_continue_run and status["state"] != stored["state"]:
             # The end of the Slurm job has ended the run, as after `scancel`.
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:
@@ -307,7 +307,7 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
                 for listed in client.jobs()
             ]
     else:
-        entries = registry.known()
+        entries = registry.list_runs()
         if (launch := _find_last_launch(job, entries)) is not None:
             raise EndedCommandError(launch)
         runs = [_ListedRun(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
@@ -333,7 +333,7 @@ def find_run(job: str | None, coordinator: str | None = None) -> Target:
     try:
         return find(job, coordinator)
     except EndedCommandError as error:
-        return find(error.launch)
+        return find(error.launch_job_id)
 
 
 def find_training(job: str | None, coordinator: str | None = None) -> Target:

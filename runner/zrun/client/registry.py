@@ -102,11 +102,11 @@ def _append(path: Path, line: bytes) -> bool:
 
 def _compact(path: Path) -> None:
     """Drop duplicate and deleted runs. The caller must hold the lock."""
-    kept = [json.dumps(asdict(entry)) for entry in reversed(known())]
+    kept = [json.dumps(asdict(entry)) for entry in reversed(list_runs())]
     atomic_files.write_bytes(path, ("\n".join(kept) + "\n").encode())
 
 
-def known() -> list[RunEntry]:
+def list_runs() -> list[RunEntry]:
     """Return the runs that are remote or whose directory still exists, newest first, without duplicates."""
     entries: dict[str, RunEntry] = {}
     for line in reversed(read_or_empty(registry_path()).splitlines()):

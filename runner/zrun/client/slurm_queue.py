@@ -111,7 +111,7 @@ def look_up(folder: RunFolder | None) -> Standing | None:
     facts = _describe(folder, standing)
     if slurm_record.read(folder) != record or read_state(folder) != standing.run_state:
         return look_up(folder)  # the run has moved on during the query
-    return replace(standing, facts=facts, outlives_failure=_outlives_failure(folder, standing))
+    return replace(standing, scontrol_fields=facts, outlives_failure=_outlives_failure(folder, standing))
 
 
 def state_of(folder: RunFolder) -> str:
@@ -149,7 +149,7 @@ def find_whole_job(folder: RunFolder) -> RunFolder:
     if slurm_record.read(folder) is None:
         return folder
     # An entry's `host` is not a machine, but the id of the command's job.
-    command_job = next((entry.host for entry in registry.known() if entry.job == folder.job), "")
+    command_job = next((entry.host for entry in registry.list_runs() if entry.job == folder.job), "")
     command = RunFolder(folder.root.parent / command_job)
     return command if command_job and slurm_record.read(command) else folder
 

@@ -60,7 +60,7 @@ class Standing:
 
     record: SlurmRecord
     run_state: str
-    facts: Mapping[str, str] | None = None
+    scontrol_fields: Mapping[str, str] | None = None
     is_stopped: bool = False
     outlives_failure: bool = False
     is_resuming: bool = False
@@ -71,7 +71,7 @@ class Standing:
 
     @property
     def slurm_state(self) -> str:
-        return (self.facts or {}).get("JobState", "")
+        return (self.scontrol_fields or {}).get("JobState", "")
 
     @property
     def has_begun(self) -> bool:
@@ -79,7 +79,7 @@ class Standing:
         return self.record["restarts"] is not None
 
     @property
-    def is_held(self) -> bool:
+    def may_continue_run(self) -> bool:
         """Whether the job may still continue the run."""
         return self.phase is not Phase.RELEASED
 
@@ -89,8 +89,8 @@ class Standing:
         return self.phase is Phase.ACTIVE and self.slurm_state in {"SUSPENDED", "STOPPED"}
 
     @property
-    def is_reserved(self) -> bool:
-        """Whether the job keeps the run even from a launch in another Slurm job. This is narrower than `is_held`.
+    def excludes_other_jobs(self) -> bool:
+        """Whether the job keeps the run even from a launch in another Slurm job. This is narrower than `may_continue_run`.
 
         A user's own batch script may submit its successor before it ends. That successor must be able to take the run,
         so once an allocation has begun the run, it stays reserved only if zrun has submitted the job.
@@ -111,20 +111,20 @@ class Standing:
     def _phase_of_job(self) -> Phase:
         """Return the phase without regard to `zrun stop`."""
         # A BatchFlag of 0 means an interactive allocation, which has no batch script to continue the run.
-        if self.facts is None or self.slurm_state in ENDED or self.facts.get("BatchFlag") == "0":
+        if self.scontrol_fields is None or self.slurm_state in ENDED or self.scontrol_fields.get("BatchFlag") == "0":
             return Phase.RELEASED
         if self.has_begun and self.run_state == JobState.SUCCEEDED:
             return Phase.RELEASED
 
         goes_on = self.outlives_failure or self.is_resuming
         has_given_up = self.run_state in {JobState.STOPPED, JobState.FAILED} and not goes_on
-        if not self.facts:  # Slurm did not answer
+        if not self.scontrol_fields:  # Slurm did not answer
             return Phase.RELEASED if self.has_begun and has_given_up else Phase.UNKNOWN
         if self.slurm_state in _IN_QUEUE:
             return Phase.WAITING
 
         # An allocation records Slurm's count of restarts when it begins the run. If they differ, this one has not.
-        if self.facts.get("Restarts") != str(self.record["restarts"]):
+        if self.scontrol_fields.get("Restarts") != str(self.record["restarts"]):
             # A requeued job shows as COMPLETING until its old nodes are free.
             return Phase.WAITING if self.slurm_state == "COMPLETING" else Phase.STARTING
 
@@ -138,11 +138,11 @@ class Standing:
     @property
     def state(self) -> str:
         """The state that commands go by. The run's files keep theirs, which must agree with its journal."""
-        if self.is_held:
+        if self.may_continue_run:
             return JobState.PENDING
         if self.is_stopped and self.run_state not in {JobState.SUCCEEDED, JobState.FAILED}:
             return JobState.STOPPED
-        if not self.has_begun and not self.run_state and self.facts:
+        if not self.has_begun and not self.run_state and self.scontrol_fields:
             # The Slurm job has ended before it began the run, so no verdict.json gives a state.
             return JobState.STOPPED if self.was_cancelled else JobState.FAILED
         return self.run_state
@@ -155,20 +155,20 @@ class Standing:
 
     def describe(self) -> str:
         """Say what the Slurm job does."""
-        if not self.facts:
+        if not self.scontrol_fields:
             return f"Slurm job {self.job}: no answer from the slurmctld of {self.record['cluster'] or 'its cluster'}"
         if self.slurm_state == FORGOTTEN:
             return f"Slurm job {self.job}: ended"
 
         text = f"Slurm job {self.job}: {self.slurm_state}"
-        reason = self.facts.get("Reason", "None")
+        reason = self.scontrol_fields.get("Reason", "None")
         if self.slurm_state in _IN_QUEUE and reason != "None":
             text += f" ({reason})"
         return text
 
     def apply(self, status: dict[str, Any]) -> dict[str, Any]:
         """Return the run's last known status, with what follows from its Slurm job."""
-        if self.is_held:
+        if self.may_continue_run:
             return status | self._while_held(decode_status(status))
 
         changes: dict[str, Any] = {}
@@ -181,7 +181,7 @@ class Standing:
                 "nodes": [],
                 "exit_code": int(exit_code_of(JobState(self.state), timed_out=False)),
             }
-        if self.facts and not (self.has_begun or self.is_stopped):
+        if self.scontrol_fields and not (self.has_begun or self.is_stopped):
             changes["reason"] = f"{self.describe()} before it began the run"
             if self.slurm_state != "CANCELLED":
                 changes["reason"] += f"; see {self.record['log'] or 'its log'}"

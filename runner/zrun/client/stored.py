@@ -9,7 +9,7 @@ from typing_extensions import TypedDict
 
 from zrun.core.errors import UsageError
 from zrun.core.host.procfs import read_or_empty
-from zrun.core.host.trust import why_foreign
+from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import StatusView, decode, decode_status
@@ -93,18 +93,18 @@ class CoordinatorAddress(TypedDict):
 
 def check_own(folder: RunFolder) -> None:
     """Raise UsageError unless the run is this user's. Call it before running anything that the directory names."""
-    if why := why_foreign(folder.root):
+    if why := describe_foreign_ownership(folder.root):
         raise UsageError(f"{folder.job} cannot be run, because {why}", "if you trust it, make it yours with chown -R")
 
 
 def read_verdict(folder: RunFolder) -> StatusView:
     """Read a run's final or last known status. Its `state` is empty if there is none."""
-    return decode_status(read_json(folder.verdict))
+    return decode_status(read_json(folder.verdict_file))
 
 
 def read_state(folder: RunFolder) -> str:
     """Read only the state from verdict.json; "" if there is none."""
-    return decode(JobProgress, read_json(folder.verdict))["state"]
+    return decode(JobProgress, read_json(folder.verdict_file))["state"]
 
 
 def read_spec(folder: RunFolder | None) -> StoredSpec:
@@ -117,8 +117,8 @@ def read_supervisor(folder: RunFolder) -> SupervisorState:
 
 def read_launches(folder: RunFolder) -> list[str]:
     """Return the ids of the launches below a job's command, oldest first."""
-    return read_or_empty(folder.launches).split()
+    return read_or_empty(folder.launch_ids_file).split()
 
 
 def read_coordinator(folder: RunFolder) -> CoordinatorAddress:
-    return decode(CoordinatorAddress, read_json(folder.coordinator))
+    return decode(CoordinatorAddress, read_json(folder.coordinator_address_file))

@@ -46,12 +46,12 @@ class ArchivedRun:
         # The journal has the directory's original path, but the user may have moved it. Read all files from `folder`.
         record.folder = folder
         record.run_files.folder = folder
-        record.series = Series(folder, cluster.file_writer)  # the points of the dashboard's charts
-        record.views.series = record.series
+        record.chart_series = Series(folder, cluster.file_writer)  # the points of the dashboard's charts
+        record.views.chart_series = record.chart_series
         record.views.restore_from_verdict(record.run_files.read_verdict())
 
         # The replay has left the clock standing at the last journaled event. The charts may have later points.
-        cluster.clock.restart(max(cluster.clock.now(), record.series.newest().get("at_s") or 0.0))
+        cluster.clock.continue_from(max(cluster.clock.now(), record.chart_series.newest().get("at_s") or 0.0))
 
         self._feed = DashboardFeed(cluster)
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)
@@ -59,7 +59,7 @@ class ArchivedRun:
         self.app.include_router(job_queries_router(cluster))
         self.app.include_router(dashboard_data_router(cluster, ChangeFeed()))
 
-    def page(self) -> DashboardState:
+    def dashboard_state(self) -> DashboardState:
         """Return the dashboard's data: the job's history as "story", and its last known status as "now"."""
         record = self._record
         status = self._feed.now(record)
@@ -69,7 +69,7 @@ class ArchivedRun:
 
         # Steps are journaled only now and then. If the run was cut off before its end, the charts' newest "point" may
         # therefore have a later step than the journal.
-        if not record.state.over and status["point"].get("attempt") == status["attempt"]:
+        if not record.state.has_ended and status["point"].get("attempt") == status["attempt"]:
             status["step"] = max(status["step"], int(status["point"]["step"] or 0))
         return {"job": record.id, "story": record.views.history(), "now": status}
 
@@ -91,7 +91,7 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 frozen_clock = MachineClock(monotonic=lambda: 0.0)
                 cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
                 rebuild(cluster, journal)
-                frozen_clock.restart(journal.last_at)  # sets its time
+                frozen_clock.continue_from(journal.last_event_at)  # sets its time
                 if not cluster.jobs and folder.slurm_job.exists():
                     cluster.replay(_submission_entry(job, folder))
         except (JournalError, OSError) as error:
@@ -105,7 +105,9 @@ def _submission_entry(job: str, folder: RunFolder) -> Entry:
     """Build the first journal entry for a run that has none, because it still waits for its first Slurm allocation."""
     _, spec_json = read_spec(folder)
     submitted = Submitted(job, spec_json, str(folder.root), policy=CURRENT_POLICY)
-    return Entry(n=1, job=job, at=0.0, wall=format_timestamp(folder.spec_json.stat().st_mtime), event=submitted)
+    return Entry(
+        n=1, job=job, at=0.0, wall_timestamp=format_timestamp(folder.spec_json.stat().st_mtime), event=submitted
+    )
 
 
 class _NullWriter(FileWriter):

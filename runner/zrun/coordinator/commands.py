@@ -40,7 +40,7 @@ class Commands:
 
     def __init__(self, cluster: Cluster, *, embedded: bool) -> None:
         self.cluster = cluster
-        self.embedded = embedded
+        self.is_embedded = embedded
 
     async def execute(
         self,
@@ -60,11 +60,11 @@ class Commands:
         "resume" has a second use. A restarted coordinator has lost the secrets, which are never stored. If the request
         supplies some that an unfinished job lacks, they are kept for its next attempt, and nothing is journaled.
         """
-        if what == "resume" and not job.state.over and set(secrets or ()) & set(job.missing_secrets):
+        if what == "resume" and not job.state.has_ended and set(secrets or ()) & set(job.missing_secrets):
             return await self._supply_secrets(job, secrets or {})
-        if job.state.over and (what != "resume" or self.embedded):
+        if job.state.has_ended and (what != "resume" or self.is_embedded):
             raise ConflictError(f"{job.id} is {job.state.state}: {job.state.reason}", f"zrun resume {job.id}")
-        if not job.state.over and what == "resume":
+        if not job.state.has_ended and what == "resume":
             raise ConflictError(f"{job.id} is {job.state.state}", f"use `zrun restart {job.id}` to start a new attempt")
 
         _check_encodable(options or {})
@@ -84,9 +84,9 @@ class Commands:
     async def _supply_secrets(self, job: JobRecord, secrets: Mapping[str, str]) -> int:
         """Forward secrets that were lost in a coordinator restart to a live job's agents."""
         job.take_secrets(_validate_secrets(secrets, job.spec))
-        for node, link in list(self.cluster.links.items()):
+        for node, link in list(self.cluster.agent_links.items()):
             # The next order is then preceded by the job's configuration again, which carries the secrets.
-            link.configured.discard(job.id)
+            link.configured_jobs.discard(job.id)
             self.cluster.send_order(node)
         return self.cluster.pipeline.committed_n
 
@@ -94,11 +94,11 @@ class Commands:
         self, fields: dict[str, Any], run_dir: str, env: dict[str, str], secrets: dict[str, str], *, fresh: bool
     ) -> JobRecord:
         """Validate and journal a job. Raises UsageError if it is rejected, in which case nothing is journaled."""
-        if self.embedded:
+        if self.is_embedded:
             raise ConflictError("this coordinator serves one job", "start one with `zrun coordinator --dir DIR`")
-        if self.cluster.pipeline.trouble:
+        if self.cluster.pipeline.journal_error:
             raise ConflictError(
-                f"the coordinator cannot journal new jobs: {self.cluster.pipeline.trouble}",
+                f"the coordinator cannot journal new jobs: {self.cluster.pipeline.journal_error}",
                 "free disk space in the journal's directory",
             )
 
@@ -125,7 +125,7 @@ class Commands:
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:
     """Journal a submission, run the scheduler and return the event number."""
     # The event records whether the job shares its nodes with others, and which version of the rules decides for it.
-    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.counted, policy=CURRENT_POLICY)
+    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.is_multi_job, policy=CURRENT_POLICY)
     event_number = cluster.emit(submitted.job, event)
     cluster.schedule()
     return event_number
@@ -133,7 +133,7 @@ def submit_job(cluster: Cluster, submitted: Submitted) -> int:
 
 def send_command(cluster: Cluster, job: JobRecord, event: Command) -> int:
     """Journal a command and return its event number. A resumed job is allocated nodes like a new one."""
-    resuming = event.what == "resume" and job.state.over
+    resuming = event.what == "resume" and job.state.has_ended
     if resuming:
         cluster.revoke_all_nodes(job)
     event_number = cluster.emit(job.id, event)

@@ -32,7 +32,7 @@ class CoordinatorConfig:
     """A guest ends before its process does, so its objects must not be exempted from garbage collection."""
 
     @property
-    def home(self) -> Path:
+    def state_dir(self) -> Path:
         """The directory of journal.db, token and coordinator.json."""
         home = self.embedded or self.dir
         if home is None or (self.embedded and self.dir):

@@ -43,9 +43,9 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     # A job made from a command line inherits all but zrun's own variables. One from a job file also loses those
     # that an outer launcher has set, such as RANK.
     if spec.torchrun:
-        inherited = env.without_own(variables)
+        inherited = env.without_zrun_variables(variables)
     else:
-        inherited, dropped = env.without_launchers(variables)
+        inherited, dropped = env.without_launcher_variables(variables)
 
     secrets = {name: variables[name] for name in spec.secret_names if name in variables}
     missing = [name for name in spec.secret_names if name not in variables]
@@ -101,7 +101,7 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
 
     # A job that was only interrupted goes on by itself, without this command.
     is_rollback = "step" in options
-    if is_rollback or (job.over and not stays_finished) or changed:
+    if is_rollback or (job.has_ended and not stays_finished) or changed:
         yield Command("resume", who="launch", options=options)
 
 
@@ -147,8 +147,8 @@ _TRAINING_POLL_S: Final = 0.1
 
 async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     """Wait for the job to finish, shut its agents down, wait `linger_s` for clients and return the job id."""
-    over_at_start = not cluster.live  # `live` has the unfinished jobs
-    while not (cluster.jobs and all(job.state.over for job in cluster.jobs.values())):  # noqa: ASYNC110
+    over_at_start = not cluster.unfinished_jobs  # `unfinished_jobs` has the unfinished jobs
+    while not (cluster.jobs and all(job.state.has_ended for job in cluster.jobs.values())):  # noqa: ASYNC110
         await asyncio.sleep(_TRAINING_POLL_S)
 
     # Write the verdict, once the journal has all events.
@@ -160,20 +160,20 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
 
     # If the job ended under an earlier coordinator, its agents may still wait to be released. Let them reconnect first.
     # A *link* is the connection of one agent.
-    if over_at_start and (attempt := job.state.current) is not None:
+    if over_at_start and (attempt := job.state.latest_attempt) is not None:
         await _wait_until(
-            RELEASE_S, lambda: sum(link.reports > 0 for link in cluster.links.values()) >= len(attempt.nodes)
+            RELEASE_S, lambda: sum(link.report_count > 0 for link in cluster.agent_links.values()) >= len(attempt.nodes)
         )
-    await _wait_until(RELEASE_S, lambda: cluster.book.released(job.id) or not cluster.links)
+    await _wait_until(RELEASE_S, lambda: cluster.order_book.is_job_released(job.id) or not cluster.agent_links)
 
     code = int(exit_code_of(job.state.state, timed_out=job.state.timed_out))
-    for link in list(cluster.links.values()):
+    for link in list(cluster.agent_links.values()):
         link.send(Leave(f"{job.id} is {job.state.state}", code))
-    if not await _wait_until(LEAVE_S, lambda: not cluster.links):
+    if not await _wait_until(LEAVE_S, lambda: not cluster.agent_links):
         cluster.log.warning(
             "agents did not exit",
             why=f"still connected {LEAVE_S:.0f} s after the shutdown request",
-            nodes=sorted(cluster.links),
+            nodes=sorted(cluster.agent_links),
         )
 
     await asyncio.sleep(linger_s)

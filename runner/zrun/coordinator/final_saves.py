@@ -17,10 +17,10 @@ def running_jobs(cluster: ClusterState) -> list[JobRecord]:
     """Return the jobs that have ranks or the writer of a snapshot on a connected node."""
     return [
         job
-        for job in cluster.live.values()
+        for job in cluster.unfinished_jobs.values()
         if (job.state.stage in ACTIVE_STAGES or job.state.persisting is not None)
-        and job.state.current is not None
-        and any(node in cluster.links for node in job.state.current.nodes)
+        and job.state.latest_attempt is not None
+        and any(node in cluster.agent_links for node in job.state.latest_attempt.nodes)
     ]
 
 
@@ -29,11 +29,11 @@ async def wait_for_final_saves(cluster: ClusterState) -> None:
 
     Jobs need the coordinator to agree on a final step, and a scheduler signals it and the agents in any order.
     """
-    began = cluster.silence.now  # this clock skips our own stalls, during which reports wait unread
+    began = cluster.silence_clock.now  # this clock skips our own stalls, during which reports wait unread
     while jobs := running_jobs(cluster):
         saving = [job for job in jobs if job.state.stage in LEAVING or job.state.persisting is not None]
         graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in saving]
         # Without a saving job, wait only for the agents' notice. Otherwise add the longest grace and a margin.
-        if cluster.silence.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):
+        if cluster.silence_clock.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):
             return
         await asyncio.sleep(_FINAL_SAVE_POLL_S)

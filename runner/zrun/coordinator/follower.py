@@ -45,7 +45,7 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
         token.startswith(JOIN_PREFIX) or (token.startswith(NODE_PREFIX) and listener.keys.is_signed(token))
     )
 
-    server = listener.server(auth)
+    server = listener.create_server(auth)
     serving = asyncio.create_task(server.serve_until_stopped())
     try:
         return await _wait_for_the_lead(store, listener, log, signalled)

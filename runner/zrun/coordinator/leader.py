@@ -70,9 +70,9 @@ class Coordinator:
         self.log = log
         self.code = 0
         self._shutdown_task: asyncio.Task[None] | None = None
-        self.home = config.home
+        self.state_dir = config.state_dir
 
-        self.journal = Journal(store or SqliteStore(RunFolder(self.home).journal, exclusive=bool(config.embedded)))
+        self.journal = Journal(store or SqliteStore(RunFolder(self.state_dir).journal, exclusive=bool(config.embedded)))
         opened.callback(self.journal.close)
         self.file_writer = FileWriter(log)
         opened.callback(self.file_writer.close)
@@ -90,18 +90,18 @@ class Coordinator:
         )
 
         if config.embedded:
-            begin_embedded(self.cluster, RunFolder(self.home))
+            begin_embedded(self.cluster, RunFolder(self.state_dir))
         # Replay the journal, and let the state machines' clock continue from its last event.
         rebuild(self.cluster, self.journal)
-        self.cluster.clock.restart(self.journal.last_at)
+        self.cluster.clock.continue_from(self.journal.last_event_at)
 
         self.commands = Commands(self.cluster, embedded=config.embedded is not None)
-        self.changes = ChangeFeed()
+        self.change_feed = ChangeFeed()
         """Tells the dashboard's streams which jobs have changed."""
         self.gateway = Gateway(self.commands, listener.keys, listener.host, config.open_paths, listener.aliases)
         """Authenticates and routes requests. It serves agents before the slow FastAPI application is mounted."""
-        self._api = ApiLoader(self.gateway, self.commands, self.changes, log, is_guest=config.is_guest)
-        self._server = listener.server(self.gateway)
+        self._api = ApiLoader(self.gateway, self.commands, self.change_feed, log, is_guest=config.is_guest)
+        self._server = listener.create_server(self.gateway)
 
     async def serve(self, routers: RouterFactories) -> int:
         """Serve until stopped, flush the run files, and return the exit code.
@@ -112,17 +112,17 @@ class Coordinator:
         3. `_announce` writes the address to coordinator.json.
         4. `_stop` sets the exit code and tells the server to exit, which ends `await serving`.
         """
-        # Feed the cluster's changes to the dashboard. `touch` marks a job as changed.
-        self.cluster.changed = self.changes.touch
-        self.cluster.on_forgotten.append(self.changes.forget)
+        # Feed the cluster's changes to the dashboard. `mark_changed` marks a job as changed.
+        self.cluster.on_job_changed = self.change_feed.mark_changed
+        self.cluster.on_forgotten.append(self.change_feed.forget)
 
-        embedded_run = RunFolder(self.home) if self.config.embedded else None
+        embedded_run = RunFolder(self.state_dir) if self.config.embedded else None
         async with (
             run_cluster(self.cluster, self.journal, embedded_run, self._lead_lost),
             run_notifier(self.cluster, embedded=embedded_run is not None),
         ):
             for job in self.cluster.jobs:
-                self.changes.touch(job)
+                self.change_feed.mark_changed(job)
 
             tasks = [asyncio.create_task(self._announce())]
             if embedded_run:
@@ -140,12 +140,12 @@ class Coordinator:
             finally:
                 for task in tasks:
                     task.cancel()
-            for link in list(self.cluster.links.values()):
+            for link in list(self.cluster.agent_links.values()):
                 link.close("the coordinator is shutting down")
 
         # Write the data of each job's charts, and then wait up to 5 s for all queued files to reach the disk.
         for record in self.cluster.jobs.values():
-            record.series.save(self.cluster.clock.now(), over=True)
+            record.chart_series.save(self.cluster.clock.now(), over=True)
         self.cluster.write_queue.finish()
         await asyncio.to_thread(self.file_writer.drain, 5.0)
         return self.code or self._final_exit_code()
@@ -157,16 +157,16 @@ class Coordinator:
 
     async def _announce(self) -> None:
         """Publish our address once serving. If the disk is full, clients that know the port can still connect."""
-        await self._server.up.wait()
+        await self._server.ready_event.wait()
         # An embedded coordinator announces itself without the full API, because its job is waiting to launch.
         if self.config.embedded is None:
-            await self.gateway.mounted.wait()
+            await self.gateway.api_mounted.wait()
 
         address = self.listener.address
         if self.store is not None:
-            self.store.serving(address, fingerprint_token(self.listener.token))
+            self.store.set_published_address(address, fingerprint_token(self.listener.token))
         announcement = {"address": address, "pid": os.getpid()}
-        path = RunFolder(self.home).coordinator
+        path = RunFolder(self.state_dir).coordinator_address_file
         try:
             await asyncio.to_thread(write_json, path, announcement)
         except OSError as error:
@@ -175,7 +175,7 @@ class Coordinator:
 
     async def _restore_files(self) -> None:
         """If the run directory is deleted, write our files again once the supervisor has restored the token."""
-        folder = RunFolder(self.home)
+        folder = RunFolder(self.state_dir)
         watch = deleted_files.DeletionWatch(folder.root)
         states: list[str] = []
 
@@ -189,7 +189,7 @@ class Coordinator:
             previous_states = states
             states = [job.state.state for job in self.cluster.jobs.values()]
             if states != previous_states:
-                watch.hurry()
+                watch.reset_check_interval()
 
             if watch.is_due(time.monotonic()) and await asyncio.to_thread(is_restorable):
                 watch.restore_own_log()
@@ -206,7 +206,7 @@ class Coordinator:
         self._stop(LEAD_LOST)
 
     async def _close_when_over(self) -> None:
-        await self._server.up.wait()  # the launching command must get to see the job
+        await self._server.ready_event.wait()  # the launching command must get to see the job
         job = await close_when_over(self.cluster, self.config.linger_s)
         self.log.info("exiting", job=job, why="the job has finished")
         self._stop(0)
@@ -231,7 +231,7 @@ class Coordinator:
     async def _stop_after_saves(self) -> None:
         self.log.info("shutting down once stopping jobs have saved; other jobs keep running", why="SIGTERM")
         await wait_for_final_saves(self.cluster)
-        if self.config.embedded and not self.cluster.live:
+        if self.config.embedded and not self.cluster.unfinished_jobs:
             return  # our only job has finished, so `_close_when_over` releases the agents and exits normally
         self._stop(STOPPED_BY_SIGNAL)
 
@@ -241,5 +241,5 @@ class Coordinator:
     def _stop(self, code: int) -> None:
         if not self._server.should_exit:
             self.code = code
-            self.changes.close()
+            self.change_feed.close()
             self._server.should_exit = True

@@ -52,7 +52,7 @@ class _Alarm:
 
     def on_decision(self, job: str | None) -> None:
         """Reschedule if a decision for this job (None: any job) moved the earliest deadline."""
-        record = self._cluster.live.get(job) if job is not None else None
+        record = self._cluster.unfinished_jobs.get(job) if job is not None else None
         if job is None or (record is not None and record.machine.deadline() < self._at):
             self.set()
 
@@ -75,12 +75,12 @@ async def run_cluster(
     sweep = Sweep(cluster)
     alarm = _Alarm(cluster, sweep)
     cluster.pipeline.on_decided = alarm.on_decision
-    cluster.write_queue.later = loop.call_soon
+    cluster.write_queue.schedule_call = loop.call_soon
 
     journal.start(
         Listener(
-            lambda event_number: _from_thread(loop, cluster.committed, event_number),
-            lambda text: _from_thread(loop, cluster.journal_trouble, text),
+            lambda event_number: _from_thread(loop, cluster.handle_commit, event_number),
+            lambda text: _from_thread(loop, cluster.set_journal_error, text),
             lambda why: _from_thread(loop, lead_lost, why),
         )
     )
@@ -118,11 +118,11 @@ async def _sweep_forever(cluster: Cluster, journal: Journal, sweep: Sweep, alarm
 
 def _check_for_stall(cluster: Cluster, journal: Journal) -> None:
     """Treat a local journal whose storage does not answer like one on a full disk."""
-    trouble = cluster.pipeline.trouble
+    trouble = cluster.pipeline.journal_error
     if journal.stalled and not journal.shared and trouble is None:
-        cluster.journal_trouble(_STALLED)
+        cluster.set_journal_error(_STALLED)
     elif not journal.stalled and trouble == _STALLED:
-        cluster.journal_trouble(None)
+        cluster.set_journal_error(None)
 
 
 def _from_thread(loop: asyncio.AbstractEventLoop, call: object, value: object) -> None:

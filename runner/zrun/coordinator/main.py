@@ -45,8 +45,8 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
         _require_postgres_extra()
     log = create_logger()
     try:
-        make_folder(config.home)
-        token = RunFolder(config.home).token
+        make_folder(config.state_dir)
+        token = RunFolder(config.state_dir).token
         listener = Listener(
             config.host, config.port, token, config.tls, log, plain_http=config.plain_http, aliases=config.aliases
         )
@@ -96,7 +96,9 @@ async def _serve_process(coordinator: Coordinator, routers: RouterFactories) -> 
     coordinator.listen_to_signals()
     if coordinator.config.embedded is None:
         return await coordinator.serve(routers)
-    async with GuestServer(RunFolder(coordinator.home), "coordinator", partial(_serve_guest, coordinator, routers)):
+    async with GuestServer(
+        RunFolder(coordinator.state_dir), "coordinator", partial(_serve_guest, coordinator, routers)
+    ):
         return await coordinator.serve(routers)
 
 
@@ -128,9 +130,9 @@ async def _serve_guest(host: Coordinator, routers: RouterFactories, guest: Guest
     try:
         coordinator = await asyncio.to_thread(open_coordinator)  # the run directory may be slow
         guest.on_dismissal(partial(coordinator.on_signal, signal.SIGTERM))
-        host.gateway.launches[guest.folder.job] = coordinator.gateway
-        host.changes.interrupt()  # an open page then finds the launch
+        host.gateway.launch_gateways[guest.folder.job] = coordinator.gateway
+        host.change_feed.end_current_streams()  # an open page then finds the launch
         return await coordinator.serve(routers)
     finally:
-        host.gateway.launches.pop(guest.folder.job, None)
+        host.gateway.launch_gateways.pop(guest.folder.job, None)
         await asyncio.to_thread(opened.close)

@@ -76,7 +76,7 @@ class Notifier:
         """Start the deliveries that are due. Returns whether any is in flight."""
         for job in self._cluster.jobs.values():
             # Compare the end times, because a job may have been resumed and have finished again.
-            is_done = job.state.over and self._finished_jobs.get(job.id, -1.0) == job.state.ended_at
+            is_done = job.state.has_ended and self._finished_jobs.get(job.id, -1.0) == job.state.ended_at
             if is_done or not (job.spec.notify or notifying_job(job)):
                 continue
             try:
@@ -110,7 +110,7 @@ class Notifier:
                     sent.add((message.key, secret_name))
                     self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret_name, url))
 
-        if job.state.over and not has_unsent:
+        if job.state.has_ended and not has_unsent:
             self._finished_jobs[job.id] = job.state.ended_at
 
     async def _send(self, job: JobRecord, message: Notification, secret_name: str, url: str) -> None:
@@ -148,7 +148,7 @@ class Notifier:
         }
         file_writer = self._cluster.file_writer
         folder = job.folder
-        file_writer.append_line(folder.root, folder.messages, json.dumps(line, ensure_ascii=False))
+        file_writer.append_line(folder.root, folder.sent_notifications_file, json.dumps(line, ensure_ascii=False))
 
         log = job.log.info if outcome.delivered else job.log.warning
         log(
@@ -163,7 +163,7 @@ class Notifier:
         if not outcome.delivered:
             why = f"{outcome.status or 'no answer'}: {error}"
             # Note the failure in events.jsonl, under the number of the journal's latest committed event.
-            job.run_files.remark(
+            job.run_files.append_remark(
                 self._cluster.pipeline.committed_n, "a message was not delivered", to=secret_name, error=why
             )
 
@@ -178,13 +178,13 @@ async def run_notifier(cluster: Cluster, *, embedded: bool) -> AsyncIterator[Non
     finally:
         running.cancel()
         # An embedded coordinator belongs to one launch, so it has no successor once that launch's job is over.
-        await notifier.finish(last=embedded and all(job.state.over for job in cluster.jobs.values()))
+        await notifier.finish(last=embedded and all(job.state.has_ended for job in cluster.jobs.values()))
 
 
 def _read_sent(job: JobRecord) -> set[tuple[str, str]]:
     """Return the messages handled by earlier coordinators. A truncated last line counts as unsent."""
     try:
-        text = read_plain(job.folder.messages)
+        text = read_plain(job.folder.sent_notifications_file)
     except OSError:
         return set()
     return {(str(line.get("key")), str(line.get("to"))) for line in parse_objects(text.splitlines())}

@@ -30,25 +30,25 @@ _HEALTHY_FLAGS: Final = int(RowFlag.ALIVE | RowFlag.STEPPING)
 
 def is_due(job: JobRecord, now: float) -> bool:
     """Return whether a large attempt's quick check is due, and if so, start its next interval."""
-    due = now - job.watch.quick_checked_at >= QUICK_CHECK_S
+    due = now - job.watchdog_state.quick_checked_at >= QUICK_CHECK_S
     if due:
-        job.watch.quick_checked_at = now
+        job.watchdog_state.quick_checked_at = now
     return due
 
 
 def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool:
     """Return whether the vectorized check lets a large attempt skip the full one."""
-    watch = job.watch
+    watch = job.watchdog_state
     now = cluster.clock.now()
-    if watch.detector is None or watch.attempt != current.number or now - watch.looked_at >= FULL_CHECK_S:
+    if watch.hang_detector is None or watch.attempt != current.number or now - watch.fully_checked_at >= FULL_CHECK_S:
         return False
     # A stop has a new deadline, which only the full check examines.
     if find_new_deadline(job) is not None:
         return False
 
-    nodes = [cluster.table.nodes.get(node) for node in current.nodes]
+    nodes = [cluster.node_table.nodes.get(node) for node in current.nodes]
     blocks = [
-        node_entry.block(job.id, current.number)
+        node_entry.packed_rows(job.id, current.number)
         for node_entry in nodes
         if node_entry is not None and node_entry.connected
     ]
@@ -58,17 +58,17 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
     summary = summarize_rows(blocks)
     if summary is None:
         return False
-    if watch.detector.is_well(summary.quiet_s, summary.step_s, summary.step):
+    if watch.hang_detector.is_well(summary.no_progress_s, summary.step_s, summary.step):
         return True
-    is_moving_in_warm_up = watch.detector.is_warming_up(summary.step) and summary.quiet_s < MOVING_S
-    return is_moving_in_warm_up and now - watch.looked_at < WARMUP_CHECK_S
+    is_moving_in_warm_up = watch.hang_detector.is_warming_up(summary.step) and summary.no_progress_s < MOVING_S
+    return is_moving_in_warm_up and now - watch.fully_checked_at < WARMUP_CHECK_S
 
 
 @dataclass(frozen=True, slots=True)
 class RowSummary:
     """Maximum time without progress, step time and step number, over ranks that are all in a step."""
 
-    quiet_s: float
+    no_progress_s: float
     step_s: float
     step: int
 

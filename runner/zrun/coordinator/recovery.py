@@ -34,13 +34,13 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
     for n, saved_state in saved_states:
         startup.restore_job(cluster, n, saved_state)
 
-    if cluster.scheduler.counted:
+    if cluster.scheduler.is_multi_job:
         # This coordinator serves many jobs, so a damaged event must cost only the jobs that it concerns.
         replay_isolating_damage(cluster, journal)
     else:  # an embedded coordinator has no other job to protect, and would submit a forgotten one again
         for entry in journal.replay():
             cluster.replay(entry)
-    startup.finish_replay(cluster, journal.last_n)
+    startup.finish_replay(cluster, journal.last_event_number)
 
 
 def save_due_states(cluster: Cluster, journal: Journal) -> None:
@@ -49,10 +49,10 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
     A replay adds the lines that a job's events.jsonl lacks, but only for events after the saved state. So the state is
     queued behind all pending writes to the run directories.
     """
-    if cluster.pipeline.trouble or not cluster.write_queue.done:
+    if cluster.pipeline.journal_error or not cluster.write_queue.is_empty:
         return
     for job in cluster.jobs.values():
-        ended_at = job.state.ended_at if job.state.over else None
+        ended_at = job.state.ended_at if job.state.has_ended else None
         settled = ended_at is not None and cluster.clock.now() - ended_at >= AFTER_END_S
         if job.events_since_save >= EVENTS_PER_SAVE or (job.events_since_save and settled):
             job.events_since_save = 0
@@ -66,7 +66,7 @@ def evict_old_jobs(cluster: Cluster) -> None:
     evictable_jobs = (
         job.id
         for job in cluster.jobs.values()
-        if job.state.over and not job.events_since_save and cluster.book.released(job.id)
+        if job.state.has_ended and not job.events_since_save and cluster.order_book.is_job_released(job.id)
     )
     for job in list(islice(evictable_jobs, too_many)):
         cluster.forget(job)

@@ -24,18 +24,22 @@ EVERY_S: Final = 1.0
 
 def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     """Check the job as a whole. Its ranks move together, so a few nodes stand for all, whatever its size."""
-    current = job.state.current
+    current = job.state.latest_attempt
     now = cluster.clock.now()
-    if current is None or job.state.stage not in TRAINING | LEAVING or now - job.watch.timed_at < EVERY_S:
+    if (
+        current is None
+        or job.state.stage not in TRAINING | LEAVING
+        or now - job.watchdog_state.accounts_read_at < EVERY_S
+    ):
         return
-    job.watch.timed_at = now
+    job.watchdog_state.accounts_read_at = now
 
     stride = -(-len(current.nodes) // SAMPLED_NODES)  # rounded up
     sampled = current.nodes[::stride]
     accounts: dict[int, Account] = {}
     loader = None
     for name in sampled:
-        node_entry = cluster.table.nodes.get(name)
+        node_entry = cluster.node_table.nodes.get(name)
         report = node_entry.job(job.id) if node_entry is not None else None
         if report is None or report.attempt != current.number:
             return
@@ -44,11 +48,11 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     if not accounts:
         return
 
-    watch = job.watch.slowness_of(current.number)
+    watch = job.watchdog_state.slowness_of(current.number)
     report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
-    if watch.spent is not None and watch.spent.total_s > 0:
-        job.series.add_time(now, current.number, watch.spent)
-    job.series.speed.measure_from(watch.steady_since)
+    if watch.last_interval_account is not None and watch.last_interval_account.total_s > 0:
+        job.chart_series.add_time(now, current.number, watch.last_interval_account)
+    job.chart_series.speed_meter.measure_from(watch.steady_since)
 
 
 def check_stragglers(
@@ -59,26 +63,28 @@ def check_stragglers(
     reports: Sequence[JobReport],
 ) -> None:
     """Compare all ranks. `rows` and `nodes` are by rank, and `reports` are those of the attempt's nodes."""
-    current = job.state.current
+    current = job.state.latest_attempt
     assert current is not None
-    straggler_detector = job.watch.stragglers
-    # The hang detector, `job.watch.detector`, knows which pipeline stages each rank runs.
-    straggler_detector.stages = job.watch.detector.stages if job.watch.detector else {}
+    straggler_detector = job.watchdog_state.straggler_detector
+    # The hang detector, `job.watchdog_state.hang_detector`, knows which pipeline stages each rank runs.
+    straggler_detector.pipeline_stages = (
+        job.watchdog_state.hang_detector.pipeline_stages if job.watchdog_state.hang_detector else {}
+    )
     now = cluster.clock.now()
-    new_stragglers = straggler_detector.look(
+    new_stragglers = straggler_detector.update_stragglers(
         rows,
         nodes,
-        lambda node: cluster.table.nodes[node].vitals.throttled_gpus,
+        lambda node: cluster.node_table.nodes[node].vitals.throttled_gpus,
         lambda: unpack_accounts(b"".join(report.accounts for report in reports)),
     )
 
     for straggler in new_stragglers:
         job.log.warning("straggler", attempt=current.number, why=straggler.text)
-        job.run_files.remark(cluster.pipeline.committed_n, "straggler", **straggler.to_dict())
+        job.run_files.append_remark(cluster.pipeline.committed_n, "straggler", **straggler.to_dict())
     report_findings(cluster, job, current.number, straggler_detector.findings(now))
 
     if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
-        persistent = straggler_detector.persistent(now, for_s)
+        persistent = straggler_detector.track_persistently_slow_nodes(now, for_s)
         if persistent.keys() != current.slow.keys():
             cluster.emit(job.id, StragglersChanged(current.number, persistent))
 
@@ -86,6 +92,6 @@ def check_stragglers(
 def report_findings(cluster: Cluster, job: JobRecord, attempt: int, findings: Iterable[Finding]) -> None:
     """Journal the findings that the journal does not have yet, without the job's secrets."""
     redact = job.redactor.value
-    for event in job.journaled.new_findings(attempt, findings):
+    for event in job.event_summary.new_findings(attempt, findings):
         redacted = replace(event.finding, text=redact(event.finding.text), evidence=redact(event.finding.evidence))
         cluster.emit(job.id, replace(event, finding=redacted))

@@ -23,11 +23,11 @@ def find_new_deadline(job: JobRecord) -> float | None:
     """Return the time by which a stopping job must have saved, unless that has been judged already."""
     state = job.state
     is_to_save = state.stage is Stage.STOPPING and state.pending_stop is not None and state.pending_stop.how is End.SAVE
-    if not is_to_save or state.current is None or job.spec.observe:
+    if not is_to_save or state.latest_attempt is None or job.spec.observe:
         return None
     # The earlier of two times, where known: the end of a preemption's grace period, and the scheduler's kill.
-    deadline = min(filter(None, (state.gone_by, state.current.killed_at)), default=None)
-    return None if deadline == job.watch.judged_deadline else deadline
+    deadline = min(filter(None, (state.gone_by, state.latest_attempt.killed_at)), default=None)
+    return None if deadline == job.watchdog_state.judged_deadline else deadline
 
 
 def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], reports: Sequence[JobReport]) -> None:
@@ -39,9 +39,9 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
     Each deadline is judged once. A scheduler that warns before it terminates a job may set a second, earlier one.
     """
     state = job.state
-    watch = job.watch
+    watch = job.watchdog_state
     deadline = find_new_deadline(job)
-    if deadline is None or state.current is None or not rows:
+    if deadline is None or state.latest_attempt is None or not rows:
         return
 
     step = max(row.step for row in rows)
@@ -58,7 +58,7 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
     # The newest checkpoint tells how long a save takes. Writing a snapshot out needs no copy, which was `blocked_s`.
     checkpoint = state.newest_checkpoint
     times = SaveTimes(
-        step_s=_step_s(state.current, rows, now),
+        step_s=_step_s(state.latest_attempt, rows, now),
         save_s=checkpoint.seconds if checkpoint else 0.0,
         write_s=checkpoint.seconds - checkpoint.blocked_s if checkpoint else 0.0,
         further_steps=max(0, stop_step - step),

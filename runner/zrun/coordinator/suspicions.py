@@ -1,6 +1,6 @@
 """Journals the hang detector's suspicions: adds the script's lines to them, omits repeats, and withdraws them.
 
-`job.journaled` says what the journal has already.
+`job.event_summary` says what the journal has already.
 """
 
 from collections.abc import Mapping, Sequence
@@ -48,8 +48,8 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
 def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     """Return whether the event is new. After a restart, the detector repeats what the journal has."""
     if isinstance(event, Suspended):
-        return event.stopped != job.journaled.suspended
-    journaled = job.journaled.suspected
+        return event.stopped != job.event_summary.suspended
+    journaled = job.event_summary.suspected
     if event.cleared:
         return journaled is not None
     if journaled is None:
@@ -63,8 +63,8 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
 
 
 def clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:
-    suspicion = job.journaled.suspected
-    if suspicion is not None and suspicion.attempt == job.watch.attempt:
+    suspicion = job.event_summary.suspected
+    if suspicion is not None and suspicion.attempt == job.watchdog_state.attempt:
         cluster.emit(
             job.id,
             Suspected(

@@ -37,7 +37,7 @@ class Sweep:
     """Notices what no report announces, such as a node that has fallen silent or a deadline that has passed.
 
     loop.py calls `run` periodically. What it finds becomes an event, on which the job's machine decides.
-    `job.journaled` says what a job has been told already, so that no sweep repeats an event.
+    `job.event_summary` says what a job has been told already, so that no sweep repeats an event.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Sweep:
         previous_sweep = self._swept_at
         self._swept_at = self._monotonic()
         # The silence clock leaves out this process's own stalls, during which it could hear no node.
-        silence_now = cluster.silence.sweep(self._swept_at)
+        silence_now = cluster.silence_clock.advance_to(self._swept_at)
         self._correct_clock_jump()
 
         quiet_nodes = self._quiet_nodes.find(silence_now, since_sweep_s=self._swept_at - previous_sweep)
@@ -87,24 +87,24 @@ class Sweep:
     def _send_due_messages(self) -> None:
         """Repeat the orders that agents have not confirmed, and send the acknowledgements that renew their leases."""
         cluster = self.cluster
-        # The `book` keeps track of the orders that each node is to get.
-        for node in cluster.book.due(cluster.clock.now()):
+        # The `order_book` keeps track of the orders that each node is to get.
+        for node in cluster.order_book.nodes_due_for_resend(cluster.clock.now()):
             cluster.send_order(node)
-        for node in cluster.book.overdue(cluster.clock.now()):
+        for node in cluster.order_book.nodes_with_overdue_ack(cluster.clock.now()):
             cluster.acknowledge(node)
 
     def _write_run_files(self) -> None:
         cluster = self.cluster
         for job in list(cluster.jobs.values()):
             job.run_files.retry_failed_writes()
-            job.series.save(cluster.clock.now(), over=job.state.over)
-        cluster.write_queue.verdicts(cluster.jobs.values())
+            job.chart_series.save(cluster.clock.now(), over=job.state.has_ended)
+        cluster.write_queue.write_due_verdicts(cluster.jobs.values())
 
     def _watch_jobs(self) -> None:
         """Check each live job. Those with the oldest full check go first, because the time may not suffice for all."""
         cluster = self.cluster
         until = self._monotonic() + WATCH_S
-        for job in sorted(cluster.live.values(), key=lambda job: job.watch.looked_at):
+        for job in sorted(cluster.unfinished_jobs.values(), key=lambda job: job.watchdog_state.fully_checked_at):
             with self._errors.job(job.id):
                 self._check_duration(job)
                 self._check_stepless_start(job)
@@ -123,9 +123,9 @@ class Sweep:
     def fire_timers(self) -> None:
         """Emit TimerFired for every machine whose deadline has passed."""
         cluster = self.cluster
-        for job in list(cluster.live.values()):
+        for job in list(cluster.unfinished_jobs.values()):
             for _ in range(TIMER_ROUNDS):
-                if job.state.over or job.machine.deadline() > cluster.clock.now():
+                if job.state.has_ended or job.machine.deadline() > cluster.clock.now():
                     break
                 cluster.emit(job.id, TimerFired())
 
@@ -136,7 +136,7 @@ class Sweep:
             for job in self._workloads.abandoned_jobs(silence_now):
                 self.cluster.emit(job, Command("preempt", who="the coordinator, because all the job's pods are gone"))
             # Mark the allocation as outdated, so that `schedule` computes it again.
-            self.cluster.scheduler.touch()
+            self.cluster.scheduler.mark_outdated()
         self.cluster.schedule()
 
     def _correct_clock_jump(self) -> None:
@@ -146,30 +146,30 @@ class Sweep:
         jump_s = booted - self._booted_at
         if abs(jump_s) >= CLOCK_JUMP_S:
             self._booted_at = booted
-            for job in self.cluster.live.values():
-                # `clock_from` is the wall-clock time from which max_duration counts.
-                job.clock_from += jump_s
+            for job in self.cluster.unfinished_jobs.values():
+                # `max_duration_start` is the wall-clock time from which max_duration counts.
+                job.max_duration_start += jump_s
                 job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart
             self.cluster.log.warning("system clock changed", why=f"it jumped by {jump_s:+.0f} s")
 
     def _check_duration(self, job: JobRecord) -> None:
         limit = job.spec.max_duration_s
-        if limit is not None and not job.journaled.duration_over and self._wall() - job.clock_from >= limit:
+        if limit is not None and not job.event_summary.duration_over and self._wall() - job.max_duration_start >= limit:
             self.cluster.emit(job.id, DurationOver())
 
     def _check_stepless_start(self, job: JobRecord) -> None:
         """Mark a script without steps as started once it has run long enough; no report would trigger that."""
-        current = job.state.current
-        since = job.journaled.running_since.get(current.number) if current else None
+        current = job.state.latest_attempt
+        since = job.event_summary.running_since.get(current.number) if current else None
         if current is None or since is None or self.cluster.clock.now() - since < ALIVE_S:
             return
 
-        node_entry = self.cluster.table.nodes.get(current.nodes[0])
+        node_entry = self.cluster.node_table.nodes.get(current.nodes[0])
         if node_entry is not None and node_entry.connected:
             # Evaluate the first node's last report again. With the time that has passed, it can give AttemptStarted.
             assigned = Assignment(current.number, current.nodes)
             for event in derive_events(
-                job.id, job.journaled, node_entry, self.cluster.table, assigned, self.cluster.clock.now()
+                job.id, job.event_summary, node_entry, self.cluster.node_table, assigned, self.cluster.clock.now()
             ):
                 # NodeHeard would say that the node has just reported, which it has not.
                 if not isinstance(event, NodeHeard):

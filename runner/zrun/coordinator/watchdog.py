@@ -1,7 +1,7 @@
 """Runs the hang detector on a job's newest attempt and journals new suspicions.
 
 The coordinator's periodic checks call `check_job`. Its input is the *rows*, one heartbeat per rank, in the nodes'
-latest reports. The same rows also go to the checks for stragglers and for a stop's deadline. `job.watch` keeps the
+latest reports. The same rows also go to the checks for stragglers and for a stop's deadline. `job.watchdog_state` keeps the
 detector between calls.
 """
 
@@ -36,7 +36,7 @@ SETTLED_S: Final = 3.0
 
 def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> None:
     """Check a job for hangs and stragglers. With `hurried`, large attempts are skipped."""
-    current = job.state.current
+    current = job.state.latest_attempt
     # In the LEAVING stages, the ranks have been asked to save and stop. They can still hang on the way.
     if current is None or job.state.stage not in TRAINING | LEAVING:
         return
@@ -44,20 +44,20 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if len(current.nodes) >= LARGE_NODES:
         if hurried or not quick_check.is_due(job, cluster.clock.now()) or quick_check.is_healthy(cluster, job, current):
             return
-        job.watch.looked_at = cluster.clock.now()
+        job.watchdog_state.fully_checked_at = cluster.clock.now()
     _run_full_check(cluster, job, current)
 
 
 def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> None:
     """Give every rank's row to the detector, and journal what it finds. Do nothing unless all nodes report."""
-    rows_by_node = cluster.table.rows(job.id, current.number, current.nodes)
-    if rows_by_node is None or any(not cluster.table.nodes[node].connected for node in rows_by_node):
+    rows_by_node = cluster.node_table.rows(job.id, current.number, current.nodes)
+    if rows_by_node is None or any(not cluster.node_table.nodes[node].connected for node in rows_by_node):
         return
 
     now = cluster.clock.now()
-    watch = job.watch
+    watch = job.watchdog_state
     rows = {row.rank: row for node_rows in rows_by_node.values() for row in node_rows}
-    reports = [report for node in rows_by_node if (report := cluster.table.nodes[node].job(job.id)) is not None]
+    reports = [report for node in rows_by_node if (report := cluster.node_table.nodes[node].job(job.id)) is not None]
     # `group` is normally 0. If the script starts its own ranks, as with mp.spawn, it numbers their process groups.
     detector = _detector_for(cluster, job, current.number, max((report.group for report in reports), default=0))
     # The ranks of an idle group may be waiting for work, so their time does not count as a stall.
@@ -72,14 +72,14 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
     node_of_rank = {row.rank: node for node, node_rows in rows_by_node.items() for row in node_rows}
     heartbeats = _Heartbeats(list(rows_by_node), rows, node_of_rank, reports)
     _detect_hangs(cluster, job, current, detector, heartbeats, now)
-    # `detector.standing` is its current suspicion. The journal may hold one from before the coordinator's restart.
-    if detector.standing is None and now - watch.since >= SETTLED_S:
+    # `detector.active_suspicion` is its current suspicion. The journal may hold one from before the coordinator's restart.
+    if detector.active_suspicion is None and now - watch.detector_started_at >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
 
     check_stragglers(cluster, job, rows, node_of_rank, reports)
     # Store the durations that the detector has learned, so that a later detector can start from them.
-    if watch.learning.due(now):
-        watch.learning.save(detector.learned(), job.spec, now)
+    if watch.timing_store.due(now):
+        watch.timing_store.save(detector.learned_timings(), job.spec, now)
     _check_timeout_conflicts(cluster, job, reports)
 
 
@@ -104,17 +104,22 @@ def _detect_hangs(
     nodes, rows, node_of_rank, reports = heartbeats
     # The silence clock leaves out this process's own stalls, which would otherwise make every row look stale.
     report_age_s = {
-        rank: max(0.0, cluster.silence.now - cluster.table.nodes[node].heard) for rank, node in node_of_rank.items()
+        rank: max(0.0, cluster.silence_clock.now - cluster.node_table.nodes[node].reported_at)
+        for rank, node in node_of_rank.items()
     }
-    phase_names = {rank: name for node in nodes for rank, name in cluster.table.nodes[node].phase_names(job.id).items()}
+    phase_names = {
+        rank: name for node in nodes for rank, name in cluster.node_table.nodes[node].phase_names(job.id).items()
+    }
     # Which collective each stalled rank has reached in each process group.
     positions_by_rank = {
-        rank: positions for node in nodes for rank, positions in cluster.table.nodes[node].standings(job.id).items()
+        rank: positions
+        for node in nodes
+        for rank, positions in cluster.node_table.nodes[node].collective_positions(job.id).items()
     }
     errors = _merge_by_rank(report.communicator_errors for report in reports)
     _update_detector(detector, job, reports)
 
-    events = detector.look(
+    events = detector.check_ranks(
         rows,
         now,
         report_age_s,
@@ -127,8 +132,8 @@ def _detect_hangs(
 
     # The ranks' stacks arrive only after a suspicion has been journaled. So the suspicion that still stands is examined
     # again, and journaled once more if it has gained a source line.
-    if not events and detector.standing is not None and job.journaled.suspected is not None:
-        events = [detector.standing]
+    if not events and detector.active_suspicion is not None and job.event_summary.suspected is not None:
+        events = [detector.active_suspicion]
     _journal_new_events(cluster, job, events, heartbeats, positions_by_rank)
 
 
@@ -153,22 +158,22 @@ def _journal_new_events(
 
 def _detector_for(cluster: Cluster, job: JobRecord, attempt: int, group: int) -> HangDetector:
     """Return the detector of the current ranks. Each process group that a script starts gets a new one."""
-    watch = job.watch
-    if watch.detector is not None and watch.attempt == attempt:
+    watch = job.watchdog_state
+    if watch.hang_detector is not None and watch.attempt == attempt:
         if watch.group == group:
-            return watch.detector
+            return watch.hang_detector
         clear_suspicion(cluster, job, "the script has gone on with other processes")
     return watch.begin(job.spec.watchdog, attempt, cluster.clock.now(), group)
 
 
 def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[JobReport]) -> None:
     """Tell the detector what the reports say about the ranks, beyond their rows."""
-    detector.stages = _merge_by_rank(report.stages for report in reports)
-    detector.waiting = _merge_by_rank(report.waiting for report in reports)
-    detector.meetings = _merge_by_rank(report.meetings for report in reports)
-    detector.session = all(report.session for report in reports)
+    detector.pipeline_stages = _merge_by_rank(report.stages for report in reports)
+    detector.deliberate_waits = _merge_by_rank(report.waiting for report in reports)
+    detector.meeting_positions = _merge_by_rank(report.meetings for report in reports)
+    detector.uses_session = all(report.session for report in reports)
     collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
-    detector.collective = collective_limit(job.spec.watchdog, collective_limit_s)
+    detector.collective_wait_limit = collective_limit(job.spec.watchdog, collective_limit_s)
 
 
 def _merge_by_rank(values_of_nodes: Iterable[Mapping[str, _Value]]) -> dict[int, _Value]:
@@ -181,9 +186,13 @@ def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence
     shortest = min((report.collective_timeout_s for report in reports if report.collective_timeout_s), default=0.0)
     if not shortest:
         return
-    # `disorder` holds the text of this warning, or "". It is logged only when it first appears.
-    previous_warning = job.watch.disorder
-    job.watch.disorder = check_collective_timeout(watchdog, job.watch.limits(watchdog), patience_s(job.state), shortest)
-    if job.watch.disorder and not previous_warning:
-        job.log.warning("limits out of order", why=job.watch.disorder)
-        job.run_files.remark(cluster.pipeline.committed_n, "limits out of order", why=job.watch.disorder)
+    # `timeout_conflict_warning` holds the text of this warning, or "". It is logged only when it first appears.
+    previous_warning = job.watchdog_state.timeout_conflict_warning
+    job.watchdog_state.timeout_conflict_warning = check_collective_timeout(
+        watchdog, job.watchdog_state.limits(watchdog), patience_s(job.state), shortest
+    )
+    if job.watchdog_state.timeout_conflict_warning and not previous_warning:
+        job.log.warning("limits out of order", why=job.watchdog_state.timeout_conflict_warning)
+        job.run_files.append_remark(
+            cluster.pipeline.committed_n, "limits out of order", why=job.watchdog_state.timeout_conflict_warning
+        )

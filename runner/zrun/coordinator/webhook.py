@@ -32,12 +32,12 @@ _COLOURS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DeliveryResult:
-    """A delivery result. `status` is 0 without a response, `again` means retryable, and `wait_s` is Retry-After."""
+    """A delivery result. `status` is 0 without a response, `is_retryable` means retryable, and `wait_s` is Retry-After."""
 
     delivered: bool
     status: int = 0
     error: str = ""
-    again: bool = False
+    is_retryable: bool = False
     wait_s: float = 0.0
     tries: int = 1
 
@@ -75,7 +75,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     content = json.dumps(body).encode()  # ASCII-escaped: rank output may not be valid UTF-8
     async with httpx2.AsyncClient(verify=verify, timeout=TRY_S, follow_redirects=False) as client:
         retrying = AsyncRetrying(
-            retry=retry_if_result(lambda outcome: outcome.again),
+            retry=retry_if_result(lambda outcome: outcome.is_retryable),
             stop=stop_after_delay(KEEP_TRYING_S),
             wait=lambda state: _pause_s(state, first_pause_s),
             # When the time is up, return the last result instead of raising.
@@ -107,11 +107,11 @@ async def _post(client: Any, url: str, content: bytes) -> DeliveryResult:
                 delivered=False,
                 status=answer.status_code,
                 error=excerpt,
-                again=is_transient,
+                is_retryable=is_transient,
                 wait_s=_parse_retry_after(answer.headers.get("retry-after", "")),
             )
     except (httpx2.HTTPError, OSError, TimeoutError) as error:
-        return DeliveryResult(delivered=False, error=str(error) or type(error).__name__, again=True)
+        return DeliveryResult(delivered=False, error=str(error) or type(error).__name__, is_retryable=True)
     except (httpx2.InvalidURL, UnicodeError, ValueError) as error:
         return DeliveryResult(delivered=False, error=f"invalid URL ({type(error).__name__})")
 

@@ -229,7 +229,7 @@ def drop(name: str) -> None:
     os.environ.pop(name, None)
 
 
-def change(variables: Mapping[str, str | None]) -> None:
+def set_or_unset(variables: Mapping[str, str | None]) -> None:
     """Set each of the variables, or unset it if its value is None."""
     for name, value in variables.items():
         if value is None:
@@ -277,12 +277,14 @@ def is_reserved(name: str) -> bool:
     return name in TORCHRUN or name.startswith(OWN_PREFIXES)
 
 
-def without_own(environment: Mapping[str, str]) -> dict[str, str]:
+def without_zrun_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Remove zrun's variables, which belong to this command or to an enclosing job and may hold its token."""
     return {name: value for name, value in environment.items() if not name.startswith("ZRUN_")}
 
 
-def without_launchers(environment: Mapping[str, str], *, asked: bool = False) -> tuple[dict[str, str], list[str]]:
+def without_launcher_variables(
+    environment: Mapping[str, str], *, asked: bool = False
+) -> tuple[dict[str, str], list[str]]:
     """Remove what would contradict zrun's ranks, and return (environment, removed names).
 
     Pass `asked` if the job has explicitly asked for these variables. MPI's tuning options are then kept.
@@ -304,7 +306,7 @@ def for_another_cluster(environment: Mapping[str, str]) -> dict[str, str]:
     """Return what a job inherits if it runs outside the submitter's Slurm allocation."""
     return {
         name: value
-        for name, value in without_launchers(environment)[0].items()
+        for name, value in without_launcher_variables(environment)[0].items()
         if not name.startswith(_ALLOCATION) or name.startswith(_SCRIPT_INPUTS)
     }
 

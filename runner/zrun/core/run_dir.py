@@ -57,7 +57,7 @@ class RunFolder:
         return self.root / "resume.json"
 
     @property
-    def unasked(self) -> Path:
+    def auto_resume_marker(self) -> Path:
         """Exists if a launch has resumed this run by itself, without `--resume`.
 
         The file is empty at first. If a rank refuses that resume because settings have changed, it lists them here.
@@ -65,7 +65,7 @@ class RunFolder:
         return self.root / "continued-unasked"
 
     @property
-    def audit(self) -> Path:
+    def resume_audit_dir(self) -> Path:
         """The ranks' records for checking a resume."""
         return self.root / "audit"
 
@@ -75,16 +75,16 @@ class RunFolder:
         A resume checks whether the user has edited the files that the script reads. It skips the marked ones, because
         the job has changed those itself.
         """
-        return self.audit / f"result-{zlib.crc32(os.fsencode(file)):08x}"
+        return self.resume_audit_dir / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     def step_records(self, attempt: int) -> Path:
         """What the ranks have measured in the steps that a resume may repeat."""
-        return self.audit / f"steps-of-attempt-{attempt}"
+        return self.resume_audit_dir / f"steps-of-attempt-{attempt}"
 
     @property
-    def attributes(self) -> Path:
+    def attributes_report_file(self) -> Path:
         """What the newest resume of Trainer or Lightning has done with the script's attributes."""
-        return self.audit / "attributes.json"
+        return self.resume_audit_dir / "attributes.json"
 
     @property
     def plan(self) -> Path:
@@ -92,11 +92,11 @@ class RunFolder:
         return self.root / "plan.json"
 
     @property
-    def verdict(self) -> Path:
+    def verdict_file(self) -> Path:
         return self.root / "verdict.json"
 
     @property
-    def data(self) -> Path:
+    def data_order_file(self) -> Path:
         """The parameters of the data order (formats/batches/index.py), written by rank 0."""
         return self.root / "data.json"
 
@@ -105,7 +105,7 @@ class RunFolder:
         return self.root / "events.jsonl"
 
     @property
-    def messages(self) -> Path:
+    def sent_notifications_file(self) -> Path:
         """The notifications already sent, one JSON line each. They are not sent again."""
         return self.root / "messages.jsonl"
 
@@ -126,7 +126,7 @@ class RunFolder:
         return self.root / "token"
 
     @property
-    def coordinator(self) -> Path:
+    def coordinator_address_file(self) -> Path:
         """{address, pid}: where the embedded coordinator listens, rewritten at each of its starts."""
         return self.root / "coordinator.json"
 
@@ -144,7 +144,7 @@ class RunFolder:
         return self.root / "supervisor.log"
 
     @property
-    def launches(self) -> Path:
+    def launch_ids_file(self) -> Path:
         """The ids of the launches that the job's command has made since it was last given, one to a line."""
         return self.root / "launches"
 
@@ -188,7 +188,7 @@ class RunFolder:
         """The directory of one node's agent."""
         return self.root / f"node-{node}"
 
-    def notice(self, node: str) -> Path:
+    def preemption_notice_file(self, node: str) -> Path:
         """The file in which an external system gives the reason for preempting this node."""
         return self.node(node) / "notice"
 
@@ -196,6 +196,6 @@ class RunFolder:
         """torchrun's log and error files of one attempt, and any raw output that could not be converted."""
         return self.node(node) / f"attempt-{attempt}"
 
-    def first_rank(self, node: str, attempt: int) -> Path:
+    def first_rank_file(self, node: str, attempt: int) -> Path:
         """The number of the node's lowest rank in that attempt."""
         return self.node_attempt(node, attempt) / "first-rank"

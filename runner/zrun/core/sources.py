@@ -27,7 +27,7 @@ def read(record: Path) -> dict[str, str]:
         return {}
 
 
-def digests(files: Iterable[str]) -> dict[str, str]:
+def hash_files(files: Iterable[str]) -> dict[str, str]:
     """Hash the files. Missing ones are left out: they were temporary, or the script will fail without them."""
     by_path = {}
     for path in map(Path, files):
@@ -37,5 +37,5 @@ def digests(files: Iterable[str]) -> dict[str, str]:
     return by_path
 
 
-def edited(recorded: dict[str, str], now: dict[str, str]) -> list[str]:
+def find_edited_files(recorded: dict[str, str], now: dict[str, str]) -> list[str]:
     return [file for file, digest in now.items() if digest != recorded[file]]

@@ -16,7 +16,7 @@ BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
 BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 
 
-def older(version: str, minimum: str) -> bool:
+def is_older_version(version: str, minimum: str) -> bool:
     """Compares major and minor, so `2.6.0a0+nv24.12` counts as 2.6. A version without them is not called older."""
     match = re.match(r"(\d+)\.(\d+)", version)
     return match is not None and [int(match[1]), int(match[2])] < [int(part) for part in minimum.split(".")]
@@ -37,7 +37,7 @@ def os_problem() -> str:
 
 def command_line_problem() -> str:
     """Why no command at all can work here; empty if some can."""
-    if older(own_python(), MIN_PYTHON):
+    if is_older_version(own_python(), MIN_PYTHON):
         return (
             f"Python {own_python()} is not supported: install zrun under Python {MIN_PYTHON} or newer "
             f"(ranks can use {MIN_RANK_PYTHON}, with `python:` in the job file)"
@@ -47,9 +47,9 @@ def command_line_problem() -> str:
 
 def rank_problem(python: str, torch: str) -> str:
     """Why ranks cannot run on these versions; empty if they can."""
-    if older(python, MIN_RANK_PYTHON):
+    if is_older_version(python, MIN_RANK_PYTHON):
         return f"Python {python} is not supported: ranks need Python {MIN_RANK_PYTHON} or newer"
-    if older(torch, MIN_TORCH):
+    if is_older_version(torch, MIN_TORCH):
         return f"torch {torch} is not supported: ranks need torch {MIN_TORCH} or newer"
     return ""
 

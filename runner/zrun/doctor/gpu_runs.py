@@ -73,7 +73,7 @@ class GpuRuns:
         self._python = self.spec.python or default_python()
 
         # Leave out the variables of an enclosing launcher or cluster, so that each run is a local job of its own.
-        inherited = env.without_launchers(env.snapshot())[0]
+        inherited = env.without_launcher_variables(env.snapshot())[0]
         inherited.pop(env.COORDINATOR, None)
         # A state directory of their own keeps the runs out of `zrun ls`. The cuBLAS setting makes them reproducible.
         own_variables = {"XDG_STATE_HOME": str(folder / "state"), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}

@@ -55,8 +55,8 @@ class Anonymizer:
 
     def clean(self, text: str) -> str:
         """Return the text without its private parts, including a secret that was cut off at the end of a long error."""
-        # `cut` masks the known values. The Scrubber, which is given none, masks what merely looks like a credential.
-        text = Scrubber(()).scrub(self._redactor.cut(text))
+        # `redact_truncated` masks the known values. The Scrubber, which is given none, masks what merely looks like a credential.
+        text = Scrubber(()).scrub(self._redactor.redact_truncated(text))
         for path in self._spaced_paths:
             text = text.replace(path, "/folder")
         text = _URL.sub("[url]", text)

@@ -26,9 +26,9 @@ class Resume(StrEnum):
 @dataclass(frozen=True, slots=True)
 class Answer:
     resume: Resume
-    wrong: Difference | None = None
+    resume_difference: Difference | None = None
     """The first difference that the resume has caused."""
-    by_chance: Difference | None = None
+    chance_difference: Difference | None = None
     """The first difference between two runs that no fault had disturbed."""
 
 
@@ -52,7 +52,7 @@ def _blame(compared: Comparison, control: Comparison | None) -> Answer:
     return Answer(Resume.NONDETERMINISTIC if by_chance else Resume.UNKNOWN, None, first_by_chance)
 
 
-def answer(
+def judge_resume(
     disturbed: RunTrace,
     compared: Comparison,
     control: Comparison | None,
@@ -68,14 +68,14 @@ def answer(
     was saved, and `files` compares the files that the two runs have saved.
     """
     if restores is not None and restores.differences:  # chance has no part in that
-        return Answer(Resume.WRONG, restores.differences[0], _blame(compared, control).by_chance)
+        return Answer(Resume.WRONG, restores.differences[0], _blame(compared, control).chance_difference)
     if compared.differences:
         blame = _blame(compared, control)
         # Attempt 0 marks something that the disturbed run never did, which proves nothing if that run ended early.
-        is_cut_short = not finished and blame.wrong is not None and blame.wrong.attempt == 0
+        is_cut_short = not finished and blame.resume_difference is not None and blame.resume_difference.attempt == 0
         return Answer(Resume.UNKNOWN) if is_cut_short else blame
 
-    restarts = [attempt for attempt in disturbed.began if attempt > 1]
+    restarts = [attempt for attempt in disturbed.first_step_by_attempt if attempt > 1]
     if not restarts or not finished:
         return Answer(Resume.UNKNOWN)
     if files is not None and files.differences:
@@ -83,5 +83,7 @@ def answer(
     if not any(map(disturbed.resumed_at, restarts)):
         return Answer(Resume.STARTED_OVER)
 
-    has_all_weights = compared.outcome[WEIGHTS] == EQUAL and not any(gap.startswith(WEIGHTS) for gap in compared.gaps)
+    has_all_weights = compared.outcome_by_aspect[WEIGHTS] == EQUAL and not any(
+        gap.startswith(WEIGHTS) for gap in compared.coverage_gaps
+    )
     return Answer(Resume.EXACT if has_all_weights else Resume.UNKNOWN)

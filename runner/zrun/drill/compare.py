@@ -80,23 +80,23 @@ def _shorten(value: str | None) -> str:
 class Comparison:
     """The result of comparing the steps of two runs."""
 
-    outcome: dict[str, str]
+    outcome_by_aspect: dict[str, str]
     """EQUAL, DIFFERENT or NOT_COMPARED for each aspect. The key STEPS is added if the runs made different steps."""
     why_not: dict[str, str]
     """The reason for each aspect that is NOT_COMPARED."""
     differences: tuple[Difference, ...]
     """The first difference of each aspect in each attempt, sorted by step."""
-    others: tuple[str, ...]
+    other_differing_metrics: tuple[str, ...]
     """Other metrics that differ, such as timings. They are reported but do not fail the comparison."""
     steps: int
     """The number of the baseline's steps that the comparison covers."""
-    again: int
+    repeated_step_count: int
     """Repeated steps in the disturbed run, summed over ranks."""
-    gaps: tuple[str, ...] = ()
+    coverage_gaps: tuple[str, ...] = ()
     """Sentences that say what was left out of the equal aspects. Each begins with the aspect's name."""
 
     @property
-    def first(self) -> Difference | None:
+    def first_difference(self) -> Difference | None:
         return next(iter(self.differences), None)
 
 
@@ -106,7 +106,7 @@ class Check:
 
     why_not: str = ""
     """The reason, in case that nothing was compared."""
-    compared: int = 0
+    compared_count: int = 0
     """How many states or files were compared."""
     differences: list[Difference] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
@@ -115,7 +115,7 @@ class Check:
     def outcome(self) -> str:
         if self.differences:
             return DIFFERENT
-        return EQUAL if self.compared else NOT_COMPARED
+        return EQUAL if self.compared_count else NOT_COMPARED
 
 
 def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -> Comparison:
@@ -130,12 +130,12 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     tally.add(_missing_steps(baseline_steps.values(), disturbed_steps))
     for step in disturbed_steps:
         tally.compare_step(baseline_steps.get((step.rank, step.step)), step)
-    # `ends` has each rank's final state, which only a script with a Session records.
-    if until is None and baseline.ends:
-        tally.add(_compare_final_states(baseline.ends, disturbed.ends))
+    # `final_states` has each rank's final state, which only a script with a Session records.
+    if until is None and baseline.final_states:
+        tally.add(_compare_final_states(baseline.final_states, disturbed.final_states))
         tally.compared[WEIGHTS].add(baseline.last_step)
 
-    unseen_reasons = _UNSEEN_IN_SESSION if baseline.session else _UNSEEN
+    unseen_reasons = _UNSEEN_IN_SESSION if baseline.uses_session else _UNSEEN
     why_not = {aspect: unseen_reasons[aspect] for aspect in _ASPECTS if not tally.compared[aspect]}
     if until is not None:
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
@@ -159,13 +159,13 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     repeated_steps = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
     gaps = tally.gaps([aspect for aspect in _ASPECTS if outcome[aspect] == EQUAL], steps)
     return Comparison(
-        outcome=outcome,
+        outcome_by_aspect=outcome,
         why_not=why_not,
         differences=tuple(differences),
-        others=tuple(sorted(tally.others)),
+        other_differing_metrics=tuple(sorted(tally.others)),
         steps=steps,
-        again=repeated_steps,
-        gaps=tuple(gaps),
+        repeated_step_count=repeated_steps,
+        coverage_gaps=tuple(gaps),
     )
 
 
@@ -203,15 +203,17 @@ class _Tally:
         comparison = step_records.compare(before.record, now.record, {})
         # If the step had really trained on other samples, its loss would differ too, or its weights where no loss was
         # traced. A change of the samples is recognized by its type, since only their indices are lists.
-        effect = Part.LOSSES if Part.LOSSES in comparison.compared else Part.WEIGHTS
-        if effect in comparison.identical and any(isinstance(change.now, list) for change in comparison.changes):
+        effect = Part.LOSSES if Part.LOSSES in comparison.compared_parts else Part.WEIGHTS
+        if effect in comparison.identical_parts and any(isinstance(change.now, list) for change in comparison.changes):
             # The effect is identical, so the recorded indices mislead. For example, the resumed script reads a subset
             # of the dataset, which numbers the same samples differently.
-            comparison.compared.remove(Part.SAMPLES)
+            comparison.compared_parts.remove(Part.SAMPLES)
 
-        for part in comparison.compared:
+        for part in comparison.compared_parts:
             self.compared[part.value].add(now.step)
-        self.add(self._describe(change, now) for change in comparison.changes if change.part in comparison.compared)
+        self.add(
+            self._describe(change, now) for change in comparison.changes if change.part in comparison.compared_parts
+        )
         self.others |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
 
         if now.step == self.baseline.last_step:
@@ -252,8 +254,8 @@ class _Tally:
                 yield f"{aspect} were compared in {len(self.compared[aspect])} of {steps} steps"
         if WEIGHTS in equal and self._unmatched:
             yield f"weights that only one run had in the end were left out: {format_list(sorted(self._unmatched), 3)}"
-        if WEIGHTS in equal and self.baseline.unread:
-            yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unread), 3)}"
+        if WEIGHTS in equal and self.baseline.unreadable_weights:
+            yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unreadable_weights), 3)}"
 
 
 def _format_value(value: step_records.Value) -> str:

@@ -29,9 +29,9 @@ SUPERVISOR_FACTS: Final = "supervisor.json"
 
 
 class ExternalInjector:
-    """Injects the disturbed run's external faults. `launch` is the current `zrun launch` process.
+    """Injects the disturbed run's external faults. `launch_process` is the current `zrun launch` process.
 
-    The run calls `look` whenever it has read the traces. Each kind of fault has a function that tries to inject it, and
+    The run calls `inject_due_fault` whenever it has read the traces. Each kind of fault has a function that tries to inject it, and
     returns details for the record, or None if it must be tried again later.
     """
 
@@ -42,7 +42,7 @@ class ExternalInjector:
         self._checkpoints = checkpoints
         """The name of the checkpoints' folder within a run directory."""
 
-        self._pending_faults = [fault for fault in faults if fault.kind.outside]
+        self._pending_faults = [fault for fault in faults if fault.kind.is_external]
         """The external faults that have not been injected yet."""
         self._ending_faults = [fault for fault in self._pending_faults if fault.kind.name != "coordinator-kill"]
         """The faults that end an attempt."""
@@ -53,11 +53,11 @@ class ExternalInjector:
             "preempt": lambda _, __: self._preempt(),
         }
 
-        self.launch: subprocess.Popen[bytes] | None = None
-        self.preempted = 0
+        self.launch_process: subprocess.Popen[bytes] | None = None
+        self.preemption_count = 0
         """Number of preemptions injected."""
 
-    def look(self, traced: RunTrace) -> None:
+    def inject_due_fault(self, traced: RunTrace) -> None:
         """Inject at most one fault that is due."""
         completed_step = traced.done_by_any(traced.attempt)
         for fault in self._pending_faults:
@@ -71,7 +71,7 @@ class ExternalInjector:
                 )
                 return
 
-    def is_over(self, traced: RunTrace) -> bool:
+    def has_restarted_after_faults(self, traced: RunTrace) -> bool:
         """Whether a new attempt has begun after each injected fault that ends an attempt."""
         injections = (read_json(self._drill.fired_dir / f"{fault.number}.json") for fault in self._ending_faults)
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
@@ -90,10 +90,10 @@ class ExternalInjector:
 
     def _preempt(self) -> dict[str, Any] | None:
         """Send SIGTERM to `zrun launch`, as a scheduler does at a preemption."""
-        if self.launch is None or self.launch.poll() is not None:
+        if self.launch_process is None or self.launch_process.poll() is not None:
             return None
-        self.preempted += 1
-        self.launch.send_signal(signal.SIGTERM)
+        self.preemption_count += 1
+        self.launch_process.send_signal(signal.SIGTERM)
         return {}
 
     def _corrupt(self, fault: ScheduledFault, traced: RunTrace) -> dict[str, Any] | None:

@@ -1,7 +1,7 @@
 """Defines the faults with which `zrun drill` tests a job, parses `kind:rank=R,step=N`, and chooses ranks and steps.
 
 A rank injects most faults itself (`zrun.restart.drill.fault_injection`). The drill's own process injects those that are
-marked `outside` (`zrun.drill.external_faults`).
+marked `is_external` (`zrun.drill.external_faults`).
 """
 
 import difflib
@@ -23,9 +23,9 @@ class Kind:
     """A kind of fault that the user can ask for."""
 
     name: str
-    classes: tuple[str, ...] = ()
+    incident_classes: tuple[str, ...] = ()
     """The classes of incident that count as a correct detection. Empty if no incident is required."""
-    outside: bool = False
+    is_external: bool = False
     """The drill's own process injects the fault, and not a rank."""
     of_a_rank: bool = True
     """The fault hits one rank, and so takes `rank=`."""
@@ -47,12 +47,12 @@ KINDS: Final = {
         Kind("outage", ("outage",)),
         Kind("slow"),
         Kind("poison", ("crash", "poison")),
-        Kind("corrupt-checkpoint", ("crash",), outside=True),
+        Kind("corrupt-checkpoint", ("crash",), is_external=True),
         Kind("disk-full"),
         # One of zrun's own processes is killed or told to stop.
-        Kind("node-loss", ("node",), outside=True, of_a_rank=False),
-        Kind("coordinator-kill", outside=True, of_a_rank=False),
-        Kind("preempt", outside=True, of_a_rank=False),
+        Kind("node-loss", ("node",), is_external=True, of_a_rank=False),
+        Kind("coordinator-kill", is_external=True, of_a_rank=False),
+        Kind("preempt", is_external=True, of_a_rank=False),
     )
 }
 
@@ -166,7 +166,7 @@ def injected_faults(faults: Sequence[ScheduledFault]) -> tuple[InjectedFault, ..
     return tuple(
         InjectedFault(fault.number, fault.kind.name, fault.rank, fault.step)
         for fault in faults
-        if not fault.kind.outside and fault.rank is not None
+        if not fault.kind.is_external and fault.rank is not None
     )
 
 

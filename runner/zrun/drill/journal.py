@@ -57,13 +57,13 @@ class Journal:
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / JOURNAL
-        self.originals = folder / "originals"
+        self.originals_dir = folder / "originals"
         """The folder that holds the original files, unless they are in one of the `stores`."""
-        self.was: dict[Path, Was] = {}
+        self.prior_states: dict[Path, Was] = {}
         """For each path that the run has created, removed or replaced: what was there before."""
-        self.kept: dict[Path, Kept] = {}
-        """Where the original is, for each path that `was` lists as KEPT."""
-        self.contents: dict[Path, Kept] = {}
+        self.kept_originals: dict[Path, Kept] = {}
+        """Where the original is, for each path that `prior_states` lists as KEPT."""
+        self.content_backups: dict[Path, Kept] = {}
         """The copy of each file that the run has opened for writing, by the path that the file had before the run."""
         self.folder_times: dict[Path, int] = {}
         """The folders' original modification times.
@@ -90,20 +90,22 @@ class Journal:
     def _apply(self, entry: dict[str, Any]) -> None:
         if "was" in entry:
             path = Path(entry["path"])
-            self.was[path] = Was(entry["was"])
+            self.prior_states[path] = Was(entry["was"])
             self.folder_times.setdefault(path.parent, entry["folder_time"])
-            if self.was[path] is Was.KEPT:
-                self.kept[path] = Kept(Path(entry.get("place") or below(self.originals, path)), entry.get("inode"))
+            if self.prior_states[path] is Was.KEPT:
+                self.kept_originals[path] = Kept(
+                    Path(entry.get("place") or mirrored_path(self.originals_dir, path)), entry.get("inode")
+                )
         elif "content" in entry:
-            self.contents[Path(entry["path"])] = Kept(Path(entry["content"]), entry["inode"])
+            self.content_backups[Path(entry["path"])] = Kept(Path(entry["content"]), entry["inode"])
         elif "store" in entry:
             self.stores.append(Path(entry["store"]))
         self.changed_since.update(map(Path, entry.get("changed_since", ())))
         self.is_undone |= entry.get("undone", False)
 
-    def covers(self, path: Path) -> bool:
+    def will_restore_whole(self, path: Path) -> bool:
         """Whether the path, or a folder around it, will be put back as a whole."""
-        return any(self.was.get(name) in (Was.KEPT, Was.NEW) for name in (path, *path.parents))
+        return any(self.prior_states.get(name) in (Was.KEPT, Was.NEW) for name in (path, *path.parents))
 
     def last_alive(self) -> float:
         """Return the time after which a change cannot be that of the drill. Raises OSError."""
@@ -126,6 +128,6 @@ class Journal:
             block_ended.set()
 
 
-def below(folder: Path, path: Path) -> Path:
+def mirrored_path(folder: Path, path: Path) -> Path:
     """Return the place of an absolute path in a folder that mirrors the whole tree: /a/b becomes FOLDER/a/b."""
     return folder / path.relative_to("/")

@@ -1,7 +1,7 @@
 """Keeps each file that a drill's run is about to change, so that everything can be put back as it was.
 
 A *drill* runs the user's job several times, and each run must find the same files. file_calls.py suspends each system
-call that would change a file, and calls `Originals.before`. That method protects two things:
+call that would change a file, and calls `Originals.prepare_for_change`. That method protects two things:
 
     the name      `_protect_name` records whether the path existed, and keeps a file that would lose its name
     the content   `_protect_content` keeps the bytes before the first write
@@ -31,7 +31,7 @@ from typing import Any, Final
 from zrun.core.host import private_files
 from zrun.drill import copies
 from zrun.drill.file_calls import Change
-from zrun.drill.journal import Journal, Was, below
+from zrun.drill.journal import Journal, Was, mirrored_path
 from zrun.drill.stores import OriginalStores, try_link
 
 _CACHE_NAMES: Final = (
@@ -79,12 +79,12 @@ class Originals:
         self._copied: set[_Inode] = set()
         """The files whose content is safe already, so that further writes need nothing."""
 
-    def before(self, change: Change, path: Path) -> None:
+    def prepare_for_change(self, change: Change, path: Path) -> None:
         """Prepare for a change. Raises OSError if it could not be undone, and so must not happen.
 
         A rename is two changes: a MOVE of the old path, and a REPLACE of the new one.
         """
-        own_paths = (self.journal.path, self.journal.originals, *self.journal.stores)
+        own_paths = (self.journal.path, self.journal.originals_dir, *self.journal.stores)
         moves_own_path = change is Change.MOVE and any(own_path.is_relative_to(path) for own_path in own_paths)
         if moves_own_path or any(map(path.is_relative_to, own_paths)):
             raise PermissionError(errno.EPERM, "the drill needs it", path)
@@ -93,7 +93,7 @@ class Originals:
 
         try:
             # Both conditions are tested again under the lock. Testing them here spares most calls the wait for a copy.
-            if not self.journal.covers(path):
+            if not self.journal.will_restore_whole(path):
                 with self._lock:
                     self._protect_name(change, path)
             if change in _WRITES and self._find_unprotected(path):
@@ -117,7 +117,7 @@ class Originals:
 
     def _protect_name(self, change: Change, path: Path) -> None:
         """Record what the name `path` was before the run, and keep its file if the change would take that name."""
-        if self.journal.covers(path):
+        if self.journal.will_restore_whole(path):
             # Another thread has recorded it while this one waited for the lock.
             return
 
@@ -128,7 +128,7 @@ class Originals:
                 self._record(path, Was.NEW_FOLDER)
             elif change in (*_WRITES, Change.CREATE, Change.REPLACE):
                 self._record(path, Was.NEW)
-        elif path in self.journal.was:
+        elif path in self.journal.prior_states:
             # Recorded but not covered, so the run has made this folder. Now it may rename another folder over it.
             if change is Change.REPLACE and _loses_name(change, path, status):
                 self._record(path, Was.NEW)
@@ -154,7 +154,7 @@ class Originals:
         if stat.S_ISDIR(status.st_mode):
             private_files.make_folder(place)
             for child in path.iterdir():
-                if child not in self.journal.was:
+                if child not in self.journal.prior_states:
                     self._keep(child, place / child.name)
             copies.copy_attributes(path, place)
         elif try_link(path, place):
@@ -192,7 +192,7 @@ class Originals:
             self._detach_from_other_links(path)
             return
 
-        content_copy = below(self.journal.originals / "in-place", original_path)
+        content_copy = mirrored_path(self.journal.originals_dir / "in-place", original_path)
         self._stores.copy(path, content_copy)
         self.journal.add(path=original_path, content=content_copy, inode=status.st_ino)
         copies.sync(self.journal.path)
@@ -213,7 +213,7 @@ class Originals:
 
         Keep the file as a link, and give its name to an empty one. Return whether that has worked.
         """
-        if not self.journal.covers(path):
+        if not self.journal.will_restore_whole(path):
             place = self._stores.place_for(path)
             if not os.access(path.parent, os.W_OK) or not try_link(path, place):
                 return False

@@ -6,7 +6,7 @@ A *drill* injects faults into a run of the job, whose ranks record each step in 
 through three stages:
 
     `_incidents_of`      finds the fault's incidents in the verdict, and claims them for this fault
-    `_check_detection`   checks their class and rank; `kind.classes` are the right classes, or empty if none is required
+    `_check_detection`   checks their class and rank; `kind.incident_classes` are the right classes, or empty if none is required
     `_check_recovery`    checks that the next attempt has trained
 
 The faults in _NON_INTERRUPTING cause no restart, and each has its own check in place of the last two stages.
@@ -38,12 +38,12 @@ _NOT_INJECTED: Final = {
 class Outcome:
     """How the job has dealt with one fault.
 
-    `came` records when and where the fault was injected, and is empty if it never was. `problem` says why the fault was
+    `injection_record` records when and where the fault was injected, and is empty if it never was. `problem` says why the fault was
     not survived, or is empty. Times are measured from the injection.
     """
 
     fault: ScheduledFault
-    came: dict[str, Any]
+    injection_record: dict[str, Any]
     """Has `at` (Unix time), `attempt` and `step`. Some faults add the poisoned `batch` or the damaged `checkpoint`."""
     incidents: list[dict[str, Any]] = field(default_factory=list)
     """The verdict's incidents that this fault explains. Those marked `suspicion` were never confirmed."""
@@ -55,27 +55,28 @@ class Outcome:
     """The `step` of the state that the next attempt has loaded, and its `tier`, which says where it was stored."""
     summary: str = ""
     problem: str = ""
-    together: list[ScheduledFault] = field(default_factory=list)
+    same_attempt_faults: list[ScheduledFault] = field(default_factory=list)
     """All faults that ended the same attempt, including this one. They share one incident."""
 
 
 def outcomes(faults: Sequence[ScheduledFault], run: RunResult) -> list[Outcome]:
     """Evaluate the faults, in order of injection."""
-    fault_outcomes = [Outcome(fault, run.came.get(fault.number, {})) for fault in faults]
+    fault_outcomes = [Outcome(fault, run.injection_records.get(fault.number, {})) for fault in faults]
     # Faults that were never injected come last.
-    fault_outcomes.sort(key=lambda outcome: float(outcome.came.get("at") or 1e18))
+    fault_outcomes.sort(key=lambda outcome: float(outcome.injection_record.get("at") or 1e18))
 
     claimed_ids: set[int] = set()
     for outcome in fault_outcomes:
-        if not outcome.came:
+        if not outcome.injection_record:
             outcome.problem = f"not injected: {_NOT_INJECTED.get(outcome.fault.kind.name, 'the job ended first')}"
             continue
         outcome.incidents = _incidents_of(outcome, run, claimed_ids)
-        # Only the kinds of fault that must cause an incident have `classes`.
-        outcome.together = [
+        # Only the kinds of fault that must cause an incident have `incident_classes`.
+        outcome.same_attempt_faults = [
             other.fault
             for other in fault_outcomes
-            if other.fault.kind.classes and other.came.get("attempt") == outcome.came["attempt"]
+            if other.fault.kind.incident_classes
+            and other.injection_record.get("attempt") == outcome.injection_record["attempt"]
         ]
         claimed_ids |= {int(incident["id"]) for incident in outcome.incidents}
         _evaluate(outcome, run)
@@ -85,7 +86,7 @@ def outcomes(faults: Sequence[ScheduledFault], run: RunResult) -> list[Outcome]:
 def problems(baseline: RunResult, run: RunResult, fault_outcomes: Sequence[Outcome], compared: Comparison) -> list[str]:
     """Return every reason why the drill failed."""
     messages: list[str] = []
-    if run.too_long:
+    if run.has_timed_out:
         messages.append(f"the disturbed run timed out after {run.seconds:.0f}s (undisturbed {baseline.seconds:.0f}s)")
     elif not run.finished:
         messages.append(f"the disturbed run is {run.state}: {run.verdict.get('reason') or f'exit code {run.code}'}")
@@ -97,15 +98,19 @@ def problems(baseline: RunResult, run: RunResult, fault_outcomes: Sequence[Outco
         for incident in _incidents(run)
         if int(incident["id"]) not in explained and not incident["suspicion"]
     ]
-    if compared.first is not None:
-        messages.append(f"first difference: {compared.first}")
+    if compared.first_difference is not None:
+        messages.append(f"first difference: {compared.first_difference}")
     return messages
 
 
 def left_out_from(fault_outcomes: Sequence[Outcome]) -> int | None:
     """Return the first step at which samples must differ because a poisoned batch was skipped."""
     return min(
-        (outcome.fault.step for outcome in fault_outcomes if outcome.fault.kind.name == "poison" and outcome.came),
+        (
+            outcome.fault.step
+            for outcome in fault_outcomes
+            if outcome.fault.kind.name == "poison" and outcome.injection_record
+        ),
         default=None,
     )
 
@@ -121,18 +126,18 @@ def _incidents_of(outcome: Outcome, run: RunResult, claimed_ids: set[int]) -> li
     batch fails every attempt that reads it.
     """
     unclaimed = [incident for incident in _incidents(run) if int(incident["id"]) not in claimed_ids]
-    if batch := outcome.came.get("batch"):
+    if batch := outcome.injection_record.get("batch"):
         return [incident for incident in unclaimed if incident.get("batch") == batch]
 
     kind = outcome.fault.kind
-    attempt = outcome.came["attempt"]
+    attempt = outcome.injection_record["attempt"]
     if kind.name == "outage":
         return _confirmed([incident for incident in unclaimed if incident.get("attempt", 0) in (attempt, attempt + 1)])
 
     candidates = [incident for incident in unclaimed if incident.get("attempt") == attempt]
     if kind.name == "preempt":
         return [incident for incident in candidates if incident["class"] == FaultClass.PREEMPTION]
-    if not kind.classes:
+    if not kind.incident_classes:
         return []
 
     candidates.sort(key=lambda incident: int(incident["id"]))
@@ -155,9 +160,9 @@ def _evaluate(outcome: Outcome, run: RunResult) -> None:
         _NON_INTERRUPTING[kind.name](outcome, run)
         return
 
-    if kind.classes and not outcome.incidents:
+    if kind.incident_classes and not outcome.incidents:
         outcome.problem = "not detected"
-    elif kind.classes:
+    elif kind.incident_classes:
         _check_detection(outcome)
     _check_recovery(outcome, run)
 
@@ -169,28 +174,34 @@ def _check_detection(outcome: Outcome) -> None:
     outcome.summary = str(incident["headline"])
     outcome.detected_s = incident.get("detected_s")
     if outcome.detected_s is None and incident.get("at"):
-        outcome.detected_s = max(0.0, datetime.fromisoformat(incident["at"]).timestamp() - float(outcome.came["at"]))
+        outcome.detected_s = max(
+            0.0, datetime.fromisoformat(incident["at"]).timestamp() - float(outcome.injection_record["at"])
+        )
 
     # If several faults hit one attempt, the incident may have the class and the rank of any of them.
-    expected_classes = {name for other in outcome.together for name in other.kind.classes}
+    expected_classes = {name for other in outcome.same_attempt_faults for name in other.kind.incident_classes}
     wrong_classes = [other["class"] for other in outcome.incidents if other["class"] not in expected_classes]
     blamed_ranks = {incident.get("rank"), *(incident.get("ranks") or [])}
     if incident["suspicion"] and "hang" not in expected_classes:
         outcome.problem = f"it was only suspected: {outcome.summary}"
     elif wrong_classes:
-        outcome.problem = f"reported as {wrong_classes[0]} instead of {fault.kind.classes[0]}: {outcome.summary}"
-    elif all(other.rank is not None and other.rank not in blamed_ranks for other in outcome.together):
+        outcome.problem = (
+            f"reported as {wrong_classes[0]} instead of {fault.kind.incident_classes[0]}: {outcome.summary}"
+        )
+    elif all(other.rank is not None and other.rank not in blamed_ranks for other in outcome.same_attempt_faults):
         outcome.problem = f"another rank was blamed: {outcome.summary}"
 
 
 def _check_recovery(outcome: Outcome, run: RunResult) -> None:
     """Measure recovery in the attempt that followed the fault."""
-    ended_attempts = [int(incident["attempt"]) for incident in outcome.incidents] or [int(outcome.came["attempt"])]
+    ended_attempts = [int(incident["attempt"]) for incident in outcome.incidents] or [
+        int(outcome.injection_record["attempt"])
+    ]
     next_attempt = max(ended_attempts) + 1
     record = _attempt_record(run, next_attempt)
     outcome.resumed_from = record.get("resumed_from")
 
-    first_step = run.traced.first_step(next_attempt)
+    first_step = run.run_trace.first_step(next_attempt)
     if first_step is None and record.get("outcome") == _FINISHED:  # only the final save remained
         outcome.steps_lost = 0
         outcome.summary = outcome.summary or f"attempt {next_attempt} had no steps left"
@@ -203,13 +214,13 @@ def _check_recovery(outcome: Outcome, run: RunResult) -> None:
         outcome.problem = outcome.problem or "no step completed after the fault"
         return
 
-    outcome.recovered_s = max(0.0, first_step.at - float(outcome.came["at"]))
+    outcome.recovered_s = max(0.0, first_step.at - float(outcome.injection_record["at"]))
     outcome.steps_lost = sum(_count_lost_steps(run, attempt) for attempt in ended_attempts)
     if not outcome.summary:
         ended_as = _attempt_record(run, ended_attempts[-1]).get("outcome")
         outcome.summary = f"attempt {ended_attempts[-1]} {ended_as or 'ended'}, attempt {next_attempt} resumed"
 
-    damaged_step = outcome.came.get("checkpoint")
+    damaged_step = outcome.injection_record.get("checkpoint")
     if damaged_step is not None and (outcome.resumed_from or {}).get("step") == damaged_step:
         outcome.problem = outcome.problem or f"the damaged checkpoint of step {damaged_step} was loaded"
 
@@ -222,18 +233,18 @@ def _attempt_record(run: RunResult, attempt: int) -> dict[str, Any]:
 
 def _count_lost_steps(run: RunResult, attempt: int) -> int:
     """Steps that every rank had completed in that attempt and that the next one did again."""
-    first = run.traced.first_step(attempt + 1)
-    return max(0, run.traced.done_by_all(attempt) - (first.step - 1)) if first is not None else 0
+    first = run.run_trace.first_step(attempt + 1)
+    return max(0, run.run_trace.done_by_all(attempt) - (first.step - 1)) if first is not None else 0
 
 
 def _check_coordinator_kill(outcome: Outcome, run: RunResult) -> None:
     """Check that the same attempt has trained on after the coordinator was killed."""
     later_steps = [
         step
-        for step in run.traced.steps
-        if step.at > float(outcome.came["at"]) and step.attempt == outcome.came["attempt"]
+        for step in run.run_trace.steps
+        if step.at > float(outcome.injection_record["at"]) and step.attempt == outcome.injection_record["attempt"]
     ]
-    outcome.summary = f"training continued in attempt {outcome.came['attempt']}"
+    outcome.summary = f"training continued in attempt {outcome.injection_record['attempt']}"
     if not later_steps:
         outcome.summary = ""
         outcome.problem = "no step completed after the fault in that attempt"
@@ -242,13 +253,13 @@ def _check_coordinator_kill(outcome: Outcome, run: RunResult) -> None:
 def _check_slow(outcome: Outcome, run: RunResult) -> None:
     """Check that the slow rank was reported as a straggler, provided that the run was long enough."""
     rank = outcome.fault.rank
-    attempt = outcome.came["attempt"]
+    attempt = outcome.injection_record["attempt"]
     reports = (event for event in run.events if event.get("remark") == "straggler")
     message = next((str(event.get("text")) for event in reports if rank in event.get("ranks", ())), "")
     later_steps = [
         step
-        for step in run.traced.steps
-        if step.rank == rank and step.attempt == attempt and step.step >= int(outcome.came["step"])
+        for step in run.run_trace.steps
+        if step.rank == rank and step.attempt == attempt and step.step >= int(outcome.injection_record["step"])
     ]
 
     if message:
@@ -264,7 +275,7 @@ def _check_disk_full(outcome: Outcome, run: RunResult) -> None:
     failures = [
         event
         for event in run.events
-        if event.get("decision") == "save-failed" and event.get("attempt") == outcome.came["attempt"]
+        if event.get("decision") == "save-failed" and event.get("attempt") == outcome.injection_record["attempt"]
     ]
     if failures:
         outcome.summary = f"save of step {failures[0].get('step')} failed: {failures[0].get('error')}"

@@ -69,8 +69,8 @@ class Procedure:
             left_out_from = outcome.left_out_from(outcomes)
             # From a skipped batch on, the runs are meant to differ.
             last_comparable_step = None if left_out_from is None else left_out_from - 1
-            compared = compare(baseline.traced, disturbed.traced, until=last_comparable_step)
-            restores = compare_restores(baseline.traced, disturbed.traced)
+            compared = compare(baseline.run_trace, disturbed.run_trace, until=last_comparable_step)
+            restores = compare_restores(baseline.run_trace, disturbed.run_trace)
 
             has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
             saved_files: list[SavedFiles] = []
@@ -80,19 +80,21 @@ class Procedure:
                 files = compare_files(*saved_files)
 
             # `judge` takes the comparison of the baseline with the control, or None while there is no control. In its
-            # answer, `wrong` is the first difference that it blames on the resume.
-            judge = partial(answer.answer, disturbed.traced, compared, finished=disturbed.finished, restores=restores)
+            # answer, `resume_difference` is the first difference that it blames on the resume.
+            judge = partial(
+                answer.judge_resume, disturbed.run_trace, compared, finished=disturbed.finished, restores=restores
+            )
             judgement = judge(None, files=files)
             control = None
             # A wrongly restored state is proof by itself. Any other difference could be chance.
-            if (judgement.wrong is not None and not restores.differences) or files.differences:
+            if (judgement.resume_difference is not None and not restores.differences) or files.differences:
                 self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
                 control = self._run(runs.CONTROL, baseline)
                 require_clean_baseline(control)
                 if saved_files:
                     # Compare again, without the files that differ in the control too.
                     files = compare_files(saved_files[0], saved_files[1], self._files_of(control))
-                judgement = judge(compare(baseline.traced, control.traced), files=files)
+                judgement = judge(compare(baseline.run_trace, control.run_trace), files=files)
 
         problems = outcome.problems(baseline, disturbed, outcomes, compared)
         problems += [
@@ -100,27 +102,27 @@ class Procedure:
             for difference in restores.differences[:_SHOWN_DIFFERENCES]
         ]
         problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN_DIFFERENCES]]
-        if judgement.resume is answer.Resume.STARTED_OVER and not baseline.traced.session:
-            problems.append(f"the job did not resume: each restart began again at step {baseline.traced.start}")
+        if judgement.resume is answer.Resume.STARTED_OVER and not baseline.run_trace.uses_session:
+            problems.append(f"the job did not resume: each restart began again at step {baseline.run_trace.start}")
 
         return Report(
             folder=self._folder,
-            calm=baseline,
+            baseline_run=baseline,
             disturbed=disturbed,
             outcomes=outcomes,
-            compared=compared,
+            step_comparison=compared,
             problems=problems,
             overrides=overrides,
             left_out_from=left_out_from,
             answer=judgement,
-            control=control,
-            restores=restores,
-            files=files,
+            control_run=control,
+            restore_check=restores,
+            saved_files_check=files,
         )
 
     def _files_of(self, run: RunResult) -> SavedFiles:
         """Read the files that a run has written. They were moved aside when the user's own were put back."""
-        return SavedFiles(run, protection.aside(self._folder, run.name))
+        return SavedFiles(run, protection.run_files_dir(self._folder, run.name))
 
     def _run(
         self,
@@ -155,9 +157,9 @@ class Procedure:
 
         If only the script saves, the faults follow its first save, or there would be nothing to resume from.
         """
-        traced = baseline.traced
+        traced = baseline.run_trace
         after_step = traced.start - 1
-        if not (traced.session or traced.framework):
+        if not (traced.uses_session or traced.uses_framework):
             after_step = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after_step)
 
         schedule = faults.schedule_faults(requested_faults, traced.world_size, traced.last_step, after_step)
@@ -167,9 +169,9 @@ class Procedure:
 
     def _overrides(self, schedule: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
         """Return the `--set` options that the disturbed run needs, such as more frequent snapshots."""
-        traced = baseline.traced
+        traced = baseline.run_trace
         spec = self._request.spec
-        snapshots_are_rare = (traced.session or traced.framework) and spec.checkpoint.memory_every == "auto"
+        snapshots_are_rare = (traced.uses_session or traced.uses_framework) and spec.checkpoint.memory_every == "auto"
         return faults.overrides(schedule, spec.watchdog.patience_s, traced.start if snapshots_are_rare else None)
 
 
@@ -186,11 +188,11 @@ def require_clean_baseline(baseline: RunResult) -> None:
     reason = str(baseline.verdict.get("reason") or f"zrun ended with code {baseline.code}")
     see_log = f"see {baseline.log}"
 
-    if baseline.too_long:
+    if baseline.has_timed_out:
         raise UndrilledError(
             f"the run without faults did not finish within {baseline.seconds:.0f}s", "use --steps, or increase --within"
         )
-    if not baseline.traced.steps and baseline.code == Exit.DONE:
+    if not baseline.run_trace.steps and baseline.code == Exit.DONE:
         raise UndrilledError(
             "no training step was seen in the run without faults, so there is nothing to drill",
             f"{_STEPS_HINT}. If the script found its training finished, give it a new output folder; {see_log}",

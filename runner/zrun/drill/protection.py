@@ -179,7 +179,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
 
     """
     originals = Originals(folder, exempt)
-    calls = FileCalls(originals.before)
+    calls = FileCalls(originals.prepare_for_change)
     # This keeps touching the journal. After a kill, its time tells the run's changes from the user's later ones.
     with originals.journal.showing_life():
         try:
@@ -188,7 +188,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
             with _uninterrupted():
                 _end_descendants()
                 calls.close()
-                _require_restored(originals.journal, put_back(originals.journal, aside(folder, name)))
+                _require_restored(originals.journal, put_back(originals.journal, run_files_dir(folder, name)))
 
     if (refusal := originals.refusal) is not None:
         hint = "give the script a new output folder, or put --run-dir on a disk with more room"
@@ -199,7 +199,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
         )
 
 
-def aside(folder: Path, name: str) -> Path:
+def run_files_dir(folder: Path, name: str) -> Path:
     """Return the folder that gets the files of the run `name`."""
     return folder / f"{name}-files"
 
@@ -213,10 +213,10 @@ class UnprotectedError(UsageError):
 def _require_restored(journal: Journal, problems: Sequence[str]) -> None:
     if problems:
         more = f", and {len(problems) - 1} more" if problems[1:] else ""
-        stores = [str(store) for store in (journal.originals, *journal.stores) if store.exists()]
+        stores = [str(store) for store in (journal.originals_dir, *journal.stores) if store.exists()]
         raise UnprotectedError(
             f"the drill could not put every file back: {problems[0]}{more}",
-            f"the originals are below {' and '.join(stores or [str(journal.originals)])}",
+            f"the originals are below {' and '.join(stores or [str(journal.originals_dir)])}",
         )
 
 

@@ -49,12 +49,12 @@ class Report:
     """The drill passed if `problems` is empty. `overrides` are the settings that it changed from the job file."""
 
     folder: Path
-    calm: RunResult
+    baseline_run: RunResult
     """The baseline, which is the first run without faults."""
     disturbed: RunResult
     outcomes: Sequence[Outcome]
     """How the job has dealt with each fault. It is empty for `--fault none`, which only tests determinism."""
-    compared: Comparison
+    step_comparison: Comparison
     """The step-by-step comparison of the baseline and the disturbed run."""
     problems: Sequence[str]
     overrides: Sequence[str]
@@ -62,11 +62,11 @@ class Report:
     """The step at which a poisoned batch was skipped."""
     answer: Answer
     """Whether the job resumes exactly, and which differences are due to the resume or to chance."""
-    control: RunResult | None = None
+    control_run: RunResult | None = None
     """The second undisturbed run, if one was needed."""
-    restores: Check = field(default_factory=Check)
+    restore_check: Check = field(default_factory=Check)
     """Whether each resume began with the state that the same run had earlier at that step."""
-    files: Check = field(default_factory=Check)
+    saved_files_check: Check = field(default_factory=Check)
     """Whether both runs saved the same tensors to their files."""
 
     @property
@@ -75,9 +75,9 @@ class Report:
 
 
 def heading(report: Report) -> list[str]:
-    baseline = report.calm
+    baseline = report.baseline_run
     disturbed = report.disturbed
-    traced = baseline.traced
+    traced = baseline.run_trace
     steps = f"{traced.last_step} steps" if traced.start == 1 else f"steps {traced.start} to {traced.last_step}"
     size = f"{steps} on {traced.world_size} rank{'s' if traced.world_size > 1 else ''}"
     times = f"undisturbed {format_duration(baseline.seconds)}, disturbed {format_duration(disturbed.seconds)}"
@@ -110,9 +110,9 @@ def _row(outcome: Outcome) -> list[str]:
 
 def format_summary(report: Report) -> list[str]:
     """Return the lines below the table: the comparison, the verdict and any problems."""
-    compared = report.compared
-    aspect_results = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome.items())
-    repeats = f", {compared.again} repeated across all ranks" if compared.again else ""
+    compared = report.step_comparison
+    aspect_results = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome_by_aspect.items())
+    repeats = f", {compared.repeated_step_count} repeated across all ranks" if compared.repeated_step_count else ""
     lines = [f"{aspect_results}  ({compared.steps} steps{repeats})"]
     checks = _name_checks(report)
     lines.append(" · ".join(f"{aspect} {check.outcome}" for aspect, check in checks.items()))
@@ -124,17 +124,17 @@ def format_summary(report: Report) -> list[str]:
     for aspect, why in (compared.why_not | unchecked).items():
         aspects_by_reason.setdefault(why, []).append(aspect)
     lines += [f"{', '.join(aspects)} not compared: {why}" for why, aspects in aspects_by_reason.items()]
-    lines += compared.gaps
+    lines += compared.coverage_gaps
 
-    if report.calm.trainings > 1:
-        lines.append(f"only the first of the command's {report.calm.trainings} trainings was drilled")
+    if report.baseline_run.training_count > 1:
+        lines.append(f"only the first of the command's {report.baseline_run.training_count} trainings was drilled")
     if report.left_out_from is not None:
         lines.append(
             f"the poisoned batch was skipped as expected: from step {report.left_out_from} the runs train on "
             f"different batches, so only earlier steps are compared"
         )
-    if compared.others:
-        lines.append(f"other metrics that differ (ignored): {', '.join(compared.others)}")
+    if compared.other_differing_metrics:
+        lines.append(f"other metrics that differ (ignored): {', '.join(compared.other_differing_metrics)}")
 
     if report.passed:
         return [*lines, f"PASSED: {_describe_pass(report)}{_describe_unseen(report)}"]
@@ -145,16 +145,19 @@ def format_summary(report: Report) -> list[str]:
 def _name_checks(report: Report) -> dict[str, Check]:
     """Return the comparisons other than that of the steps, by their names in the report."""
     if not report.outcomes:  # without faults, nothing is restored
-        return {"saved files": report.files}
-    return {"restored state": report.restores, "saved files": report.files}
+        return {"saved files": report.saved_files_check}
+    return {"restored state": report.restore_check, "saved files": report.saved_files_check}
 
 
 def list_unseen(report: Report) -> list[str]:
     """Return all that the drill has not compared."""
-    compared = report.compared
+    compared = report.step_comparison
     # The text of each gap begins with the name of its aspect.
-    partly_compared = {gap.split()[0] for gap in compared.gaps}
-    unseen = [*compared.why_not, *(f"some {aspect}" for aspect in compared.outcome if aspect in partly_compared)]
+    partly_compared = {gap.split()[0] for gap in compared.coverage_gaps}
+    unseen = [
+        *compared.why_not,
+        *(f"some {aspect}" for aspect in compared.outcome_by_aspect if aspect in partly_compared),
+    ]
     for aspect, check in _name_checks(report).items():
         unseen += [aspect] if check.outcome == NOT_COMPARED else check.left_out
     return [*unseen, "the script's other variables"]
@@ -170,7 +173,7 @@ def _describe_unseen(report: Report) -> str:
 def _describe_pass(report: Report) -> str:
     """Return the text after "PASSED: ", which claims only what the drill has tested."""
     if not report.outcomes:
-        has_weights = report.compared.outcome[WEIGHTS] == EQUAL
+        has_weights = report.step_comparison.outcome_by_aspect[WEIGHTS] == EQUAL
         return "the script is deterministic" if has_weights else "the runs are equal in what was compared"
     match report.answer.resume:
         case Resume.EXACT:
@@ -185,7 +188,7 @@ def _describe_failure(report: Report) -> str:
     match report.answer.resume:
         case Resume.WRONG:
             return ": the resume is not exact"
-        case Resume.NONDETERMINISTIC if report.restores.outcome == EQUAL:
+        case Resume.NONDETERMINISTIC if report.restore_check.outcome == EQUAL:
             restored = "each resume began with the right parameters and optimizer state"
             return f": the script is not deterministic, but {restored}{_describe_unseen(report)}"
         case Resume.NONDETERMINISTIC:
@@ -199,15 +202,15 @@ def _explain(report: Report) -> list[str]:
 
     `wrong` is the first difference that the resume has caused, and `by_chance` the first that appeared without a fault.
     """
-    wrong = report.answer.wrong
-    by_chance = report.answer.by_chance
+    wrong = report.answer.resume_difference
+    by_chance = report.answer.chance_difference
     lines = []
-    if by_chance is not None and by_chance == report.compared.first and report.outcomes:
+    if by_chance is not None and by_chance == report.step_comparison.first_difference and report.outcomes:
         lines.append("The runs differ before the first fault.")
     elif by_chance is not None and report.outcomes:
         lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
 
-    if report.restores.differences:
+    if report.restore_check.differences:
         # This check compares the state after a resume with the same run's state before the fault.
         lines.append("Both values are from the disturbed run, so the resume causes this.")
     elif wrong is not None and by_chance is not None:
@@ -222,8 +225,10 @@ def _explain(report: Report) -> list[str]:
 
     if report.answer.resume is Resume.STARTED_OVER:
         lines.append("The script has to save before a fault, and to load that checkpoint at a restart.")
-        if report.calm.ended_early:
-            lines.append(f"If its first save comes after step {report.calm.traced.last_step}, raise --steps.")
+        if report.baseline_run.ended_early:
+            lines.append(
+                f"If its first save comes after step {report.baseline_run.run_trace.last_step}, raise --steps."
+            )
 
     risks = report.disturbed.verdict.get("resume_risks") or []
     return lines + [f"resume risk [{risk['code']}]: {risk['what']}" for risk in risks]
@@ -236,7 +241,7 @@ def _seconds(value: float | None) -> str:
 
 
 def as_json(report: Report) -> dict[str, Any]:
-    compared = report.compared
+    compared = report.step_comparison
     return {
         "passed": report.passed,
         "resume": report.answer.resume.value,
@@ -244,22 +249,24 @@ def as_json(report: Report) -> dict[str, Any]:
         "folder": str(report.folder),
         "overrides": list(report.overrides),
         "runs": {
-            run.name: _run_json(run) for run in (report.calm, report.disturbed, report.control) if run is not None
+            run.name: _run_json(run)
+            for run in (report.baseline_run, report.disturbed, report.control_run)
+            if run is not None
         },
         "faults": [_fault_json(outcome) for outcome in report.outcomes],
         "equal": {
-            **compared.outcome,
-            "restored": report.restores.outcome,
-            "files": report.files.outcome,
+            **compared.outcome_by_aspect,
+            "restored": report.restore_check.outcome,
+            "files": report.saved_files_check.outcome,
             "not_compared": list_unseen(report),
             "why_not": compared.why_not,
             "steps": compared.steps,
-            "again": compared.again,
-            "gaps": list(compared.gaps),
-            "first_difference": _difference_json(compared.first),
-            "first_by_resume": _difference_json(report.answer.wrong),
-            "first_by_chance": _difference_json(report.answer.by_chance),
-            "other_metrics_differ": list(compared.others),
+            "again": compared.repeated_step_count,
+            "gaps": list(compared.coverage_gaps),
+            "first_difference": _difference_json(compared.first_difference),
+            "first_by_resume": _difference_json(report.answer.resume_difference),
+            "first_by_chance": _difference_json(report.answer.chance_difference),
+            "other_metrics_differ": list(compared.other_differing_metrics),
             "left_out_from": report.left_out_from,
         },
     }
@@ -275,10 +282,10 @@ def _run_json(run: RunResult) -> dict[str, Any]:
         "reason": run.verdict.get("reason"),
         "exit_code": run.code,
         "seconds": round(run.seconds, 3),
-        "steps": run.traced.last_step,
+        "steps": run.run_trace.last_step,
         "ended_early": run.ended_early,
-        "trainings": run.trainings,
-        "ranks": run.traced.world_size,
+        "trainings": run.training_count,
+        "ranks": run.run_trace.world_size,
         "attempts": len(run.verdict.get("attempts") or []),
         "log": str(run.log),
         "run": str(run.run.root) if run.run is not None else None,
@@ -291,7 +298,7 @@ def _fault_json(outcome: Outcome) -> dict[str, Any]:
         "kind": fault.kind.name,
         "rank": fault.rank,
         "step": fault.step,
-        "came": outcome.came or None,
+        "came": outcome.injection_record or None,
         "survived": not outcome.problem,
         "problem": outcome.problem or None,
         "told": outcome.summary or None,

@@ -49,7 +49,7 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
                 left_out.add(name)
                 continue
 
-            check.compared += 1
+            check.compared_count += 1
             if value not in earlier_values:
                 check.differences.append(
                     Difference(WEIGHTS, name, step, rank, attempt, undisturbed=earlier_values[-1], disturbed=value)

@@ -57,7 +57,7 @@ class DrillRequest:
     arguments: tuple[str, ...] = ()
     options: tuple[str, ...] = ()
     """Options for `zrun launch` or `zrun`, such as --set."""
-    within_s: float | None = None
+    time_limit_s: float | None = None
     """The time limit per run."""
     steps: int = 0
     """The number of steps after which a run is ended. With 0, it runs to its end."""
@@ -78,19 +78,19 @@ class RunResult:
     code: int
     """The exit code of zrun."""
     seconds: float
-    traced: RunTrace
+    run_trace: RunTrace
     log: Path
     run: RunFolder | None
     """The run directory, or None if the launch never made one."""
     verdict: dict[str, Any]
     events: list[dict[str, Any]]
-    came: dict[int, dict[str, Any]] = field(default_factory=dict)
+    injection_records: dict[int, dict[str, Any]] = field(default_factory=dict)
     """Fault number -> when and where it was injected."""
-    too_long: bool = False
+    has_timed_out: bool = False
     """The drill has stopped the run at its time limit."""
     ended_early: bool = False
     """The drill has stopped it, after the steps that were asked for."""
-    trainings: int = 1
+    training_count: int = 1
     """How many of the command's jobs have trained. The trace, verdict and events are those of the first such job."""
 
     @property
@@ -158,32 +158,32 @@ class Run:
 
         # `Drill` has the settings for the ranks: a folder for their traces, their faults, and the number of steps after
         # which they wait to be stopped. With 0 steps, they train on.
-        can_wait = not any(fault.kind.outside for fault in faults)  # a rank that waits cannot save at a preemption
+        can_wait = not any(fault.kind.is_external for fault in faults)  # a rank that waits cannot save at a preemption
         self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
         if baseline is not None:
-            baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces / baseline.traced.job
-            self._drill = replace(self._drill, last_step=baseline.traced.last_step, baseline=str(baseline_traces))
+            baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces_dir / baseline.run_trace.job
+            self._drill = replace(self._drill, last_step=baseline.run_trace.last_step, baseline=str(baseline_traces))
 
         self._command = _command(request, self._runs_dir, overrides)
         self._injector = ExternalInjector(self._drill, self._runs_dir, faults, _CHECKPOINTS)
-        self._traces = TraceReader(self._drill.traces)
+        self._traces = TraceReader(self._drill.traces_dir)
         self._ended_early = False
 
     def run(self, start: Start = lambda starter: starter()) -> RunResult:
         """Run the job. `start` calls the function that starts zrun, and can thus watch its changes to files."""
         # `fired_dir` gets one file for each fault that has been injected.
-        for folder in (self._runs_dir, self._drill.traces, self._drill.fired_dir):
+        for folder in (self._runs_dir, self._drill.traces_dir, self._drill.fired_dir):
             private_files.make_folder(folder)
 
         started_at = time.monotonic()
-        deadline = None if self._request.within_s is None else started_at + self._request.within_s
+        deadline = None if self._request.time_limit_s is None else started_at + self._request.time_limit_s
         launches = 0
         try:
             while True:
                 code, in_time = self._launch(start, deadline)
                 launches += 1
                 # Relaunch with the same command after an injected preemption.
-                if code != Exit.PREEMPTED or launches > self._injector.preempted or not in_time:
+                if code != Exit.PREEMPTED or launches > self._injector.preemption_count or not in_time:
                     break
             seconds = time.monotonic() - started_at
         finally:
@@ -197,7 +197,7 @@ class Run:
             traced.add_samples(run)
         if self._request.steps:
             # The ranks may have trained on before the stop reached them. Drop those steps.
-            traced.cut(self._request.steps)
+            traced.keep_first_steps(self._request.steps)
 
         events = []
         if run is not None and run.events.exists():
@@ -208,15 +208,15 @@ class Run:
             name=self._name,
             code=code,
             seconds=seconds,
-            traced=traced,
+            run_trace=traced,
             log=self._log,
             run=run,
-            verdict=read_json(run.verdict) if run else {},
+            verdict=read_json(run.verdict_file) if run else {},
             events=events,
-            came={number: read_json(path) for number, path in injection_files.items() if path.exists()},
-            too_long=not in_time,
+            injection_records={number: read_json(path) for number, path in injection_files.items() if path.exists()},
+            has_timed_out=not in_time,
             ended_early=self._ended_early,
-            trainings=len(self._traces.trainings()),
+            training_count=len(self._traces.trainings()),
         )
 
     def _launch(self, start: Start, deadline: float | None) -> tuple[int, bool]:
@@ -232,13 +232,13 @@ class Run:
                     start_new_session=True,  # we forward Ctrl-C ourselves
                 )
             )
-        self._injector.launch = process
+        self._injector.launch_process = process
 
         try:
             while process.poll() is None:
                 traced = self._traces.read()
                 # This injects an external fault, if one is due.
-                self._injector.look(traced)
+                self._injector.inject_due_fault(traced)
                 self._on_progress(self._name, traced.done_by_all(traced.attempt))
                 if self._end_early():
                     return _stop(process, after_s=_STOPS_WITHIN_S), True
@@ -254,8 +254,8 @@ class Run:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
         finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
-        # A fault in the last steps must still get its restart, which `is_over` waits for.
-        if not finished_traces or not self._injector.is_over(finished_traces[0]):
+        # A fault in the last steps must still get its restart, which `has_restarted_after_faults` waits for.
+        if not finished_traces or not self._injector.has_restarted_after_faults(finished_traces[0]):
             return False
         self._ended_early = True
         self._stop_job(finished_traces[0].job)
@@ -264,7 +264,7 @@ class Run:
     def _stop_leftover_jobs(self) -> None:
         """Stop the jobs that outlived their launch, which was killed or lost contact."""
         for run in (RunFolder(path.parent) for path in self._runs_dir.glob("*/spec.json")):
-            if read_json(run.verdict).get("state") not in FINAL:
+            if read_json(run.verdict_file).get("state") not in FINAL:
                 self._stop_job(run.job)
 
     def _stop_job(self, job: str) -> None:

@@ -31,13 +31,13 @@ class SavedFiles:
         self.tensors = {path: tensors for path, tensors in digests.items() if tensors}
 
         # The ledger is zrun's log of the script's saves. Replaying it gives each file's kind and latest save.
-        saved_files = history.replay(result.ledger())
+        saved_files = history.existing_saved_files(result.ledger())
         self.steps = {path: file.save.step for path, file in saved_files.items() if file.save is not None}
         checkpoints = {path for path, file in saved_files.items() if file.kind is Kind.STATE}
         self.unread = {path for path in checkpoints if digests.get(path) is None}
         """Checkpoints of another format, and those that the drill could not keep."""
         self.ended_early = result.ended_early
-        self.last_step = result.traced.last_step
+        self.last_step = result.run_trace.last_step
 
 
 def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | None = None) -> Check:
@@ -57,7 +57,7 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
             left_out.add(path)
             continue
 
-        check.compared += 1
+        check.compared_count += 1
         if before.keys() != now.keys():
             check.left_out.append(f"the tensors that only one {_shorten(path)} has")
         names = [name for name in before if name in now and now[name] != before[name]]

@@ -13,7 +13,7 @@ from pathlib import Path
 from zrun.core.host import private_files
 from zrun.core.strings.formatting import format_size
 from zrun.drill import copies
-from zrun.drill.journal import Journal, below
+from zrun.drill.journal import Journal, mirrored_path
 
 
 class OriginalStores:
@@ -21,13 +21,13 @@ class OriginalStores:
 
     def __init__(self, drill_folder: Path, journal: Journal) -> None:
         self._journal = journal
-        self._stores = {_mount_point(drill_folder): journal.originals}
+        self._stores = {_mount_point(drill_folder): journal.originals_dir}
         """The store of each mount point."""
         self._copied_bytes = 0
 
     def place_for(self, path: Path) -> Path:
         """Return the path at which to keep the original of `path`."""
-        return below(self._store_for(path), path)
+        return mirrored_path(self._store_for(path), path)
 
     def _store_for(self, path: Path) -> Path:
         """Return the folder for the originals on the file system of `path`, and create it at the first use.
@@ -43,7 +43,7 @@ class OriginalStores:
                 if parent.is_relative_to(mount) and os.access(parent, os.W_OK)
             ]
 
-            self._stores[mount] = self._journal.originals
+            self._stores[mount] = self._journal.originals_dir
             for folder in writable_parents:
                 store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
                 # Record it first, so that it is cleaned up even after a kill.

@@ -7,11 +7,11 @@ Each line is a JSON object, in which one key gives the kind of the line:
     before     it is about to make an update of that step, as it counts them, from this `state`
     step       it has completed a step; see Step and zrun.formats.step_records
     losses_of  the losses of a step, as the rank counts it; they may come before or after that step's line
-    tensors    the names of the tensors of some models, and those that are `unread`
+    tensors    the names of the tensors of some models, and those that are `unreadable_weights`
     waits      it has done the steps that the drill asks for
     ended      its Session has ended; see FinalState
 
-A step has two numbers. `step` is its place in the whole training, and `counted` is the rank's own count. They differ if
+A step has two numbers. `step` is its place in the whole training, and `rank_counted_step` is the rank's own count. They differ if
 the script has resumed without zrun seeing it: after a checkpoint of step 20, step 21 is then counted as 1.
 """
 
@@ -36,7 +36,7 @@ class Step:
     attempt: int
     rank: int
     step: int
-    counted: int
+    rank_counted_step: int
     """The rank's own number for the step. It is below `step` after a resume that zrun did not see."""
     at: float
     """When the step was completed, as Unix time."""
@@ -69,21 +69,21 @@ class RunTrace:
 
     job: str = ""
     steps: list[Step] = field(default_factory=list)
-    ends: list[FinalState] = field(default_factory=list)
+    final_states: list[FinalState] = field(default_factory=list)
     pids: dict[tuple[int, int], int] = field(default_factory=dict)
     """(attempt, rank) -> pid."""
     world_size: int = 0
-    completed: dict[int, dict[int, int]] = field(default_factory=dict)
+    last_completed_steps: dict[int, dict[int, int]] = field(default_factory=dict)
     """attempt -> rank -> the last step it completed."""
-    began: dict[int, int] = field(default_factory=dict)
+    first_step_by_attempt: dict[int, int] = field(default_factory=dict)
     """attempt -> its first step."""
     tensors: dict[str, list[str]] = field(default_factory=dict)
     """The names of each model's tensors."""
-    unread: set[str] = field(default_factory=set)
+    unreadable_weights: set[str] = field(default_factory=set)
     """The names of the weights that the ranks could not read."""
     waiting_attempt: int = 0
     """The attempt in which a rank waits to be stopped."""
-    framework: bool = False
+    uses_framework: bool = False
     """Trainer, Lightning or another framework has counted the steps."""
     _losses: dict[tuple[int, int, int], dict[str, Value]] = field(default_factory=dict)
     """(attempt, rank, counted step) -> the step's losses by name."""
@@ -105,18 +105,18 @@ class RunTrace:
         return max((step.step for step in self.steps), default=0)
 
     @property
-    def session(self) -> bool:
+    def uses_session(self) -> bool:
         """Whether a Session has counted the steps."""
         return any(step.session for step in self.steps)
 
     def done_by_all(self, attempt: int) -> int:
         """The last step that every rank of that attempt has completed."""
-        done = self.completed.get(attempt, {})
+        done = self.last_completed_steps.get(attempt, {})
         ranks = [rank for rank_attempt, rank in self.pids if rank_attempt == attempt]
         return min((done.get(rank, 0) for rank in ranks), default=0)
 
     def done_by_any(self, attempt: int) -> int:
-        return max(self.completed.get(attempt, {}).values(), default=0)
+        return max(self.last_completed_steps.get(attempt, {}).values(), default=0)
 
     def is_past(self, count: int) -> bool:
         """Whether all ranks of the newest attempt have completed the job's first `count` steps, and more would follow.
@@ -124,7 +124,7 @@ class RunTrace:
         That shows in a rank that waits to be stopped, or has made a further step. A job with exactly `count` steps is
         left to end by itself.
         """
-        if not self.steps or len(self.completed.get(self.attempt, ())) < self.world_size:
+        if not self.steps or len(self.last_completed_steps.get(self.attempt, ())) < self.world_size:
             return False
         last = self.start + count - 1
         goes_on = self.waiting_attempt == self.attempt or self.done_by_any(self.attempt) > last
@@ -148,7 +148,7 @@ class RunTrace:
     def before_updates(self) -> dict[tuple[int, int, int], State]:
         """Return the state before each step's updates, by attempt, rank and step."""
         # `_before` is keyed by the ranks' own count. Each attempt's offset turns that into the step of the training.
-        offsets = {step.attempt: step.step - step.counted for step in self.steps}
+        offsets = {step.attempt: step.step - step.rank_counted_step for step in self.steps}
         return {
             (attempt, rank, step + offsets.get(attempt, 0)): state
             for (attempt, rank, step), state in self._before.items()
@@ -160,12 +160,12 @@ class RunTrace:
             self.pids[attempt, rank] = int(line["pid"])
             self.world_size = max(self.world_size, int(line["world_size"]))
         elif "ended" in line:
-            self.ends.append(FinalState(attempt, rank, int(line["ended"]), dict(line["state"])))
+            self.final_states.append(FinalState(attempt, rank, int(line["ended"]), dict(line["state"])))
         elif "waits" in line:
             self.waiting_attempt = max(self.waiting_attempt, attempt)
         elif "tensors" in line:
             self.tensors |= line["tensors"]
-            self.unread.update(line["unread"])
+            self.unreadable_weights.update(line["unread"])
         elif "losses_of" in line:
             self._take_losses(line, attempt, rank)
         elif "before" in line:
@@ -192,7 +192,7 @@ class RunTrace:
             attempt=attempt,
             rank=rank,
             step=number,
-            counted=counted,
+            rank_counted_step=counted,
             at=float(line["at"]),
             session=bool(line["session"]),
             record=record,
@@ -201,9 +201,9 @@ class RunTrace:
         )
 
         self.steps.append(step)
-        self.framework |= bool(line.get("framework"))
-        self.began.setdefault(attempt, number)
-        self.completed.setdefault(attempt, {})[rank] = number
+        self.uses_framework |= bool(line.get("framework"))
+        self.first_step_by_attempt.setdefault(attempt, number)
+        self.last_completed_steps.setdefault(attempt, {})[rank] = number
 
     def add_samples(self, run: RunFolder) -> None:
         """Give the steps their samples, from the records that every job keeps."""
@@ -211,13 +211,13 @@ class RunTrace:
         for step in self.steps:
             if Part.SAMPLES not in step.record.parts:  # a Session names its batches
                 # A record's values are stored by name. There is only one list of samples, so its name is empty.
-                step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.counted)}})
+                step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.rank_counted_step)}})
 
-    def cut(self, count: int) -> None:
+    def keep_first_steps(self, count: int) -> None:
         """Forget what has followed the first `count` steps."""
         last = self.start + count - 1
         self.steps = [step for step in self.steps if step.step <= last]
-        self.ends = [end for end in self.ends if end.step <= last]
+        self.final_states = [end for end in self.final_states if end.step <= last]
 
 
 class TraceReader:

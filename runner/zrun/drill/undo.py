@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from zrun.drill import copies
-from zrun.drill.journal import Journal, Was, below
+from zrun.drill.journal import Journal, Was, mirrored_path
 
 
 class _ChangedSinceError(OSError):
@@ -59,9 +59,9 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
 def _restore_all(journal: Journal, aside: Path) -> list[str]:
     """Restore every content and then every name, and return a message for each that has failed."""
     # A name needs no step of its own if a folder around it is put back as a whole.
-    names = sorted((path for path in journal.was if not journal.covers(path.parent)), reverse=True)
+    names = sorted((path for path in journal.prior_states if not journal.will_restore_whole(path.parent)), reverse=True)
     steps: list[tuple[Path, Callable[[], None]]] = [
-        *((path, partial(_restore_content, journal, path, aside)) for path in journal.contents),
+        *((path, partial(_restore_content, journal, path, aside)) for path in journal.content_backups),
         *((path, partial(_restore_name, journal, path, aside)) for path in names),  # a folder's contents come before it
     ]
 
@@ -81,7 +81,7 @@ def _delete_originals(journal: Journal) -> None:
         journal.add(undone=True)  # first, so that no half-deleted original is ever put back
     except OSError:  # the disk is full
         journal.path.unlink()
-    for store in (*journal.stores, journal.originals):
+    for store in (*journal.stores, journal.originals_dir):
         shutil.rmtree(store, ignore_errors=True)
 
 
@@ -91,9 +91,9 @@ def _find_changed_since(journal: Journal) -> list[Path]:
     The time of the last status change also reveals an older file that was moved or copied there.
     """
     last_alive = journal.last_alive()
-    names = [path for path, was in journal.was.items() if was is not Was.NEW_FOLDER]
+    names = [path for path, was in journal.prior_states.items() if was is not Was.NEW_FOLDER]
     changed = []
-    for path in (*names, *(_locate(journal, path) for path in journal.contents)):
+    for path in (*names, *(_locate(journal, path) for path in journal.content_backups)):
         statuses = filter(None, (copies.status(file) for file in copies.tree(path) if not copies.is_folder(file)))
         if any(max(status.st_mtime, status.st_ctime) > last_alive for status in statuses):
             changed.append(path)
@@ -106,14 +106,14 @@ def _locate(journal: Journal, path: Path) -> Path:
     If the run has removed or replaced it, or a folder around it, it is among the kept originals. Otherwise it is still
     at `path`.
     """
-    kept_paths = [kept_path for kept_path in (path, *path.parents) if kept_path in journal.kept]
-    places = (journal.kept[kept_path].place / path.relative_to(kept_path) for kept_path in kept_paths)
+    kept_paths = [kept_path for kept_path in (path, *path.parents) if kept_path in journal.kept_originals]
+    places = (journal.kept_originals[kept_path].place / path.relative_to(kept_path) for kept_path in kept_paths)
     return next(filter(os.path.lexists, places), path)
 
 
 def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
     """Write a file's original bytes back, after copying the run's version below `aside`."""
-    content_copy, inode = journal.contents[path]
+    content_copy, inode = journal.content_backups[path]
     file = _locate(journal, path)
     current = copies.status(file)
     # The drill would have kept a file that the run replaced. So another inode at `path` is someone else's file.
@@ -124,10 +124,10 @@ def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
         return
 
     # Keep the run's version for the comparison, unless the run went on to remove or replace the file or its folder.
-    if not journal.covers(path) and not copies.has_same_content(content_copy, file):
+    if not journal.will_restore_whole(path) and not copies.has_same_content(content_copy, file):
         with suppress(OSError):  # the original matters more than what the run has written
-            below(aside, path).parent.mkdir(parents=True, exist_ok=True)
-            copies.copy_unless_huge(file, below(aside, path))
+            mirrored_path(aside, path).parent.mkdir(parents=True, exist_ok=True)
+            copies.copy_unless_huge(file, mirrored_path(aside, path))
     copies.write_back(content_copy, file)
 
 
@@ -138,7 +138,7 @@ def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
     KEPT         it existed, and the drill has the original: bring that back
     NEW          it did not exist: move the run's file aside
     """
-    was = journal.was[path]
+    was = journal.prior_states[path]
     current = copies.status(path)
     if was is Was.NEW_FOLDER:
         with suppress(OSError):  # it is gone, or has files of others
@@ -151,7 +151,7 @@ def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
 
 def _restore_original(journal: Journal, path: Path, current: os.stat_result | None, aside: Path) -> None:
     """Give the name back to the kept original. `current` is the status of what has that name now."""
-    place, inode = journal.kept[path]
+    place, inode = journal.kept_originals[path]
     original = copies.status(place)
     if original is None and current is None:
         raise FileNotFoundError(f"its original, {place}, is gone")
@@ -178,7 +178,7 @@ def _restore_original(journal: Journal, path: Path, current: os.stat_result | No
 
 def _move_aside(path: Path, aside: Path) -> None:
     """Move what the run has written below `aside`, or delete it if that is on another file system."""
-    place = below(aside, path)
+    place = mirrored_path(aside, path)
     if not copies.rename(path, place):
         copies.delete(path)
         return

@@ -78,9 +78,9 @@ class StepComparison:
     step: int
     changes: list[ChangedValue] = field(default_factory=list)
     """The values that differ, in the order of Part."""
-    compared: set[Part] = field(default_factory=set)
+    compared_parts: set[Part] = field(default_factory=set)
     """The parts in which at least one value clearly agrees or clearly differs."""
-    identical: set[Part] = field(default_factory=set)
+    identical_parts: set[Part] = field(default_factory=set)
     """The parts that agree without any tolerance. A float of 0 does not count, since many steps may have it."""
 
     @property
@@ -105,12 +105,12 @@ def compare(before: StepRecord, now: StepRecord, tolerances: Tolerances) -> Step
         answers = [_agrees(pair.before, pair.now, tolerances.get(part), floor) for pair in pairs]
         comparison.changes += [pair for pair, agrees in zip(pairs, answers, strict=True) if agrees is False]
         if any(agrees is not None for agrees in answers):
-            comparison.compared.add(part)
+            comparison.compared_parts.add(part)
 
         floats = [pair for pair in pairs if isinstance(pair.now, float)]
         floats_are_equal = all(pair.before == pair.now and pair.now != 0 for pair in floats)
         if pairs and all(answers) and floats_are_equal:
-            comparison.identical.add(part)
+            comparison.identical_parts.add(part)
     return comparison
 
 

@@ -55,11 +55,11 @@ class CommandPart(RunObserver):
 
     1. The constructor names the launch, and on the first node finds the run that it had last time.
     2. The first node calls `pass_over`. If that run's results still stand, it notes a *pass* in the run, and exits.
-    3. Otherwise it starts the run that `command()` chooses. `uses` is called with that run before its ranks start.
+    3. Otherwise it starts the run that `command()` chooses. `on_run_chosen` is called with that run before its ranks start.
     4. A further node polls `is_passed_over` while it waits for that job, and exits if it finds a new pass instead.
     5. `finish` is called after the job.
 
-    `uses` and `is_passed_over` override the callbacks of RunObserver.
+    `on_run_chosen` and `is_passed_over` override the callbacks of RunObserver.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class CommandPart(RunObserver):
             described=invocation,
             names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
             # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
-            used=frozenset(Path(record).parent.name for record in self._command_folder.notes("records")),
+            used_run_ids=frozenset(Path(record).parent.name for record in self._command_folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
         )
 
@@ -139,8 +139,8 @@ class CommandPart(RunObserver):
     def _search(self) -> RunSearch:
         return RunSearch(
             matcher=self._matcher,
-            family=self._family,
-            number=self._number,
+            same_name_runs=self._family,
+            launch_position=self._number,
             options=self._context.options,
             command_folder=self._command_folder,
             read_earlier=self._read_earlier,
@@ -221,7 +221,7 @@ class CommandPart(RunObserver):
 
         if rules.resumes_after_success(last):
             self._say(f"zrun: {run.job} has SUCCEEDED; there is nothing to resume (leave out --resume to start over)")
-            if edited := run.edited:
+            if edited := run.edited_files:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
 
         last.note_pass()  # the other nodes see this in `is_passed_over`
@@ -240,8 +240,8 @@ class CommandPart(RunObserver):
         for earlier in filter(None, map(self._read_earlier, self._family)):
             passes = earlier.count_passes()
             # The run counts how often it was passed over, and this node's record how many of those it has followed.
-            # `is_below` tests that the earlier launch was made by the same command, its `caller`.
-            if passes > earlier.record.passes_seen and earlier.is_below(caller):
+            # `was_launched_by` tests that the earlier launch was made by the same command, its `caller`.
+            if passes > earlier.record.passes_seen and earlier.was_launched_by(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
                 self._adopt_and_report_pass(earlier)
                 return True
@@ -253,11 +253,11 @@ class CommandPart(RunObserver):
 
     # The record: a file in the run's directory that says which launch has used the run, and what it has saved
 
-    def uses(self, folder: RunFolder) -> None:
+    def on_run_chosen(self, folder: RunFolder) -> None:
         """Record this launch in its run, and in its host."""
-        super().uses(folder)
+        super().on_run_chosen(folder)
         if self.host is not None:
-            with suppress(OSError), os.fdopen(open_append(self.host.launches), "a") as launches:
+            with suppress(OSError), os.fdopen(open_append(self.host.launch_ids_file), "a") as launches:
                 launches.write(f"{folder.job}\n")
 
         if (earlier := self._read_earlier(folder)) is not None:
@@ -273,7 +273,7 @@ class CommandPart(RunObserver):
     def _make_record(self, folder: RunFolder) -> LaunchRecord:
         """Build the launch's record: its position, its command as digests, and the variables that the command set."""
         changes = launch_command.changed_variables(self._context, self._variables)
-        caller = self._matcher.invocation.caller.hidden(folder.job)
+        caller = self._matcher.invocation.caller.with_hashed_texts(folder.job)
         # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
         return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
 

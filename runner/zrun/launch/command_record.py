@@ -44,7 +44,7 @@ class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, folder: RunFolder, identity: Identity, *, has_twin: bool) -> "CommandRecord":
         # A path may have bytes that are not valid UTF-8. JSON cannot hold those, so they are replaced.
-        return cls(str(folder.root).encode(errors="replace").decode(), identity.hidden(folder.job), has_twin)
+        return cls(str(folder.root).encode(errors="replace").decode(), identity.with_hashed_texts(folder.job), has_twin)
 
     @property
     def folder(self) -> RunFolder:
@@ -67,7 +67,7 @@ def changed_variables(folder: RunFolder, spec: JobSpec) -> list[str]:
     record = read(folder.root)
     if record is None or record.identity is None:
         return []
-    identity = Invocation.of(spec, env.snapshot(), time.time()).identity.hidden(folder.job)
+    identity = Invocation.of(spec, env.snapshot(), time.time()).identity.with_hashed_texts(folder.job)
     return list(identity.changed_variables(record.identity))
 
 

@@ -2,7 +2,7 @@
 
 Say that a shell script runs `torchrun pretrain.py` and then `torchrun tune.py`, and is preempted during the second. The
 resumed script should skip the first launch. That is safe only if the files that it has saved are still there, which
-`EarlierLaunch.obstacle` checks.
+`EarlierLaunch.reason_to_rerun` checks.
 
 The first node decides (command_part.py). It notes each skip in the run directory, and the other nodes follow that note.
 Each node also keeps its own *record* of the launch there (launch_record.py).
@@ -21,7 +21,7 @@ from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
-from zrun.core.host.trust import why_foreign
+from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import last_attempt
@@ -64,25 +64,25 @@ class EarlierLaunch:
         """Whether the other run was last launched after this one's end."""
         with suppress(OSError):
             # The verdict is last written at a run's end, and spec.json at each launch.
-            return self.folder.verdict.stat().st_mtime < other.spec_json.stat().st_mtime
+            return self.folder.verdict_file.stat().st_mtime < other.spec_json.stat().st_mtime
         return False
 
-    def is_below(self, caller: Identity) -> bool:
+    def was_launched_by(self, caller: Identity) -> bool:
         """Whether the command `caller`, such as `bash train.sh`, is the one that has made this launch."""
         if self.record.caller is None:
             # A record in the old format is found by a digest of its command, so the command is known to match.
             return True
 
-        # The record has only digests, salted with the run's id. `hidden` brings today's command into that form.
-        differences = caller.hidden(self.folder.job).compare(self.record.caller)
+        # The record has only digests, salted with the run's id. `with_hashed_texts` brings today's command into that form.
+        differences = caller.with_hashed_texts(self.folder.job).compare(self.record.caller)
         # None means other settings or another number of words. Otherwise all words of the command line must match,
         # whereas its environment variables may differ.
         return differences is not None and not differences.words
 
-    def obstacle(self) -> str:
+    def reason_to_rerun(self) -> str:
         """Return why this finished launch must run again, or "" if its results can still be used."""
         # A run directory with files of another user is not trusted.
-        if why := why_foreign(self.folder.root):
+        if why := describe_foreign_ownership(self.folder.root):
             return why
 
         files = self.record.saved if self.record.saved is not None else saved_files(self.folder)
@@ -106,7 +106,7 @@ class EarlierLaunch:
         """
         for path in history.checkpoints(_written(self.folder)):
             with suppress(OSError):
-                if path.stat().st_mtime > self.folder.verdict.stat().st_mtime:
+                if path.stat().st_mtime > self.folder.verdict_file.stat().st_mtime:
                     yield path
 
     def note_pass(self) -> None:
@@ -133,7 +133,7 @@ def _written(folder: RunFolder) -> history.Files:
     """Return the files that the script has saved, from the ledger in which the ranks record each of its saves."""
     # Reading covers all nodes. The node, attempt and rank matter only for writing, so these are placeholders.
     ledger = Ledger(folder.node(""), attempt=0, rank=0)
-    return history.replay(ledger.read())
+    return history.existing_saved_files(ledger.read())
 
 
 def saved_files(folder: RunFolder) -> list[str]:

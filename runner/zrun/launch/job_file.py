@@ -23,7 +23,7 @@ from zrun.client import slurm_queue, slurm_record
 from zrun.client.slurm_record import Submission
 from zrun.client.slurm_standing import Phase, Standing
 from zrun.client.stored import StoredSpec, read_spec, read_state, read_verdict
-from zrun.core.host.trust import why_foreign
+from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
@@ -69,7 +69,7 @@ class JobFile:
     @property
     def task(self) -> str:
         """The task of a Slurm array, if this launch is one."""
-        return self.slurm.task if self.slurm else ""
+        return self.slurm.array_task if self.slurm else ""
 
     def request(self) -> LaunchRequest:
         return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
@@ -120,11 +120,11 @@ class JobFile:
             if run.output_folder:
                 last_writers.setdefault(run.output_folder, run)
 
-        # `why_foreign` rules out a run directory that has another user's files.
+        # `describe_foreign_ownership` rules out a run directory that has another user's files.
         candidates = [
             other_runs.OtherRun(run.job, is_edited=not run.has_other_additions)
             for run in last_writers.values()
-            if run in task_runs and is_unfinished(run) and not why_foreign(run.folder.root)
+            if run in task_runs and is_unfinished(run) and not describe_foreign_ownership(run.folder.root)
         ]
         other_runs.offer(folder, candidates)
 
@@ -133,7 +133,7 @@ class JobFile:
 class JobFileRun(StoredRun):
     """An earlier run, as a job file sees it.
 
-    It overrides five of the properties that `choose_run` reads. `standing`, `state` and `is_live` add what Slurm
+    It overrides five of the properties that `choose_run` reads. `occupying_slurm_status`, `state` and `is_live` add what Slurm
     says to what StoredRun finds in the run directory. `relation` and `differences` compare the run with the launch.
     """
 
@@ -142,7 +142,7 @@ class JobFileRun(StoredRun):
     # What Slurm says of the run
 
     @cached_property
-    def standing(self) -> Standing | None:
+    def occupying_slurm_status(self) -> Standing | None:
         """The status of the Slurm job that occupies the run, so that this launch cannot have it; None if it is free."""
         standing = slurm_queue.look_up(self.folder)
         if standing is None:
@@ -151,21 +151,23 @@ class JobFileRun(StoredRun):
         if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
             return None
 
-        # A submission yields to any Slurm job that may still continue the run (`is_held`). Other launches do not yield
-        # to a running batch script of the user's own (`is_reserved`), because such a script may submit its successor
+        # A submission yields to any Slurm job that may still continue the run (`may_continue_run`). Other launches do not yield
+        # to a running batch script of the user's own (`excludes_other_jobs`), because such a script may submit its successor
         # before it ends, and the successor must get the run.
-        is_taken = standing.is_held if self.job_file.request().submits else standing.is_reserved
+        is_taken = (
+            standing.may_continue_run if self.job_file.request().is_slurm_submission else standing.excludes_other_jobs
+        )
         return standing if is_taken else None
 
     @property
     def state(self) -> str:
         """The run's state. A run that has ended counts as PENDING while a Slurm job may still continue it."""
         state = super().state
-        return JobState.PENDING if state in FINAL and self.standing is not None else state
+        return JobState.PENDING if state in FINAL and self.occupying_slurm_status is not None else state
 
     @property
     def is_live(self) -> bool:
-        return self.standing is not None or super().is_live
+        return self.occupying_slurm_status is not None or super().is_live
 
     @property
     def is_void(self) -> bool:
@@ -178,7 +180,7 @@ class JobFileRun(StoredRun):
             return False
         # An array task's job id is like `123_4`. Testing the task first avoids a query to Slurm for each other task.
         is_of_other_task = record["job"].partition("_")[2] != self.job_file.task
-        return is_of_other_task or self.standing is None
+        return is_of_other_task or self.occupying_slurm_status is None
 
     # How the launch compares with it
 
@@ -189,7 +191,11 @@ class JobFileRun(StoredRun):
             return Relation.SAME
         # The user has edited the file and submits it again, while the first Slurm job is queued or running. That job
         # goes on as it was submitted, so this is a second training, unless both would save to the same place.
-        if self.standing is not None and self.job_file.request().submits and not self._has_shared_output():
+        if (
+            self.occupying_slurm_status is not None
+            and self.job_file.request().is_slurm_submission
+            and not self._has_shared_output()
+        ):
             return Relation.OTHER
         if not (read_verdict(self.folder)["attempts"] or self.is_live):
             return Relation.CHANGED  # it has never started, so it has nothing to lose
@@ -202,7 +208,7 @@ class JobFileRun(StoredRun):
     @cached_property
     def differences(self) -> str:
         changes = list_changes(self._spec, self.job_file.spec)
-        changes += [f"another value of {name}" for name in sorted(self._additions.changed_in_shell)]
+        changes += [f"another value of {name}" for name in sorted(self._additions.changed_shell_variables)]
         return ", ".join(changes)
 
     @property
@@ -213,7 +219,7 @@ class JobFileRun(StoredRun):
     @property
     def has_other_additions(self) -> bool:
         """Whether the run was launched with other arguments, or other values of variables that select a training."""
-        return self._additions.select_other_training()
+        return self._additions.is_other_training()
 
     def _has_replaced_file(self) -> bool:
         """Whether an edit of the job file has replaced the run's script, a settings file or its output."""
@@ -239,7 +245,7 @@ class JobFileRun(StoredRun):
         A submission is compared with the last one, because an allocation's variables may have gone into the job.
         """
         submission = slurm_record.read_submission(self.folder)
-        if submission is not None and self.job_file.request().submits:
+        if submission is not None and self.job_file.request().is_slurm_submission:
             return decode(StoredSpec, submission["spec"])
         return read_spec(self.folder)
 

@@ -16,7 +16,7 @@ import msgspec
 from zrun.core import env
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
-from zrun.core.strings.secret_references import hide
+from zrun.core.strings.secret_references import replace_secrets_with_references
 from zrun.launch.identity.invocation import read_variables
 from zrun.launch.identity.reading import Reader
 from zrun.launch.identity.values import Identity
@@ -71,7 +71,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
         reader = Reader(Path(spec.workdir), env.snapshot(), time.time())
         identity = Identity(
             settings="",  # the job file's own fields are no part of this record
-            words=reader.words([hide(word, secrets) for word in words], by_command=False),
+            words=reader.words([replace_secrets_with_references(word, secrets) for word in words], by_command=False),
             variables=read_variables(reader, spec, env.snapshot() | passed),
         )
 
@@ -82,7 +82,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
         return cls(identity, frozenset(passed), referenced - _INSTALLATION_VARIABLES, inserted)
 
     def write(self, folder: RunFolder) -> None:
-        hidden = msgspec.structs.replace(self, identity=self.identity.hidden(folder.job))
+        hidden = msgspec.structs.replace(self, identity=self.identity.with_hashed_texts(folder.job))
         with suppress(OSError):  # the run is then recognized like one of release 0.5.0, which kept no record
             atomic_files.write_bytes(folder.root / _FILE, msgspec.json.encode(hidden, order="sorted"))
 

@@ -81,7 +81,7 @@ class LaunchCommand(Command):
 
     described: Invocation
     names: frozenset[str]
-    used: frozenset[str]
+    used_run_ids: frozenset[str]
     old_command: str
 
     def _describe(self) -> Invocation:
@@ -91,18 +91,18 @@ class LaunchCommand(Command):
         return replace(super()._request(), is_launch=True)
 
     def _runs(self) -> list[PastRun]:
-        """Return the runs that this launch may continue. `see` adds how each compares with the launch."""
+        """Return the runs that this launch may continue. `view_run` adds how each compares with the launch."""
         folders = runs.find_runs_where(self.runs_dir, self.names.__contains__)
-        return [self.see(folder) for folder in folders if folder.job not in self.used]
+        return [self.view_run(folder) for folder in folders if folder.job not in self.used_run_ids]
 
     def _twins(self) -> list[RunFolder]:
         """Return the runs that have this launch's identity. `Command.record` marks them as ambiguous.
 
         The base class finds those that are running now. This adds those of identical earlier lines in train.sh, unless
-        a file that they have read was `edited` in between.
+        a file that they have read was `edited_files` in between.
         """
-        used_runs = (self.see(RunFolder(self.runs_dir / job)) for job in self.used)
-        same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited]
+        used_runs = (self.view_run(RunFolder(self.runs_dir / job)) for job in self.used_run_ids)
+        same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited_files]
         return [*same, *super()._twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:

@@ -34,7 +34,7 @@ def to_store(changes: Mapping[str, str | None], spec: JobSpec) -> tuple[dict[str
     withheld = []
     for name, value in changes.items():
         # A known secret within the value is replaced by a reference to its name, which `restore` resolves again.
-        text = secret_references.hide(value, secrets) if value else value
+        text = secret_references.replace_secrets_with_references(value, secrets) if value else value
         if not env.is_text(name) or env.is_reserved(name):
             continue  # the name is not valid UTF-8, or zrun sets this variable in each rank anyway
         if text and _must_withhold(name, text, secrets):
@@ -62,11 +62,12 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
         raise NotRepeatableError(f"its command had set {', '.join(lacking)}, which zrun does not store")
 
     restored = {
-        name: text and secret_references.reveal(text, env.snapshot()) for name, text in launch.variables.items()
+        name: text and secret_references.resolve_secret_references(text, env.snapshot())
+        for name, text in launch.variables.items()
     }
 
     _check_files(spec, restored, record.identity.words, record.identity.variables)
-    env.change(restored)
+    env.set_or_unset(restored)
     return sorted(restored)
 
 

@@ -57,15 +57,19 @@ def with_links(inputs: Plan, measurement: benchmarks.Measurement, origins: dict[
 
 def compute_plan(inputs: Plan, size: ModelSize, every_s: float | None, origins: dict[str, str]) -> dict[str, Any]:
     """Compute the plan as JSON, using statistics from this user's past runs. `every_s` is the checkpoint interval."""
-    verdicts = (RunFolder(entry.folder).verdict for entry in registry.known())
-    plan = build_plan(resolve_inputs(inputs, size.model, size.wraps, size.counted, read_run_history(verdicts), every_s))
+    verdicts = (RunFolder(entry.folder).verdict_file for entry in registry.list_runs())
+    plan = build_plan(
+        resolve_inputs(
+            inputs, size.model, size.models_by_wrap, size.traced_activations, read_run_history(verdicts), every_s
+        )
+    )
     plan["origins"] |= origins
     return plan
 
 
 def get_local_memory(ranks: int) -> tuple[int, str]:
     """Return (bytes per rank, description): the smallest GPU's memory, or a share of the free host memory."""
-    lines = gpus.query("--query-gpu=memory.total", "--format=csv,noheader,nounits")
+    lines = gpus.run_nvidia_smi("--query-gpu=memory.total", "--format=csv,noheader,nounits")
     if sizes := [int(line) << 20 for line in lines if line.strip().isdecimal()]:
         return min(sizes), "of this machine's GPUs"
     return free_memory() // ranks, "free on this machine, per rank"

@@ -23,7 +23,7 @@ class RunObserver:
     activity = ""
     """What the launch does for that command, as in "taking over the launch of train.py"."""
 
-    def uses(self, folder: RunFolder) -> None:
+    def on_run_chosen(self, folder: RunFolder) -> None:
         """Called once the run is chosen, before its ranks start."""
         self.folder = folder
 

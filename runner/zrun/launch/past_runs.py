@@ -41,7 +41,7 @@ class StoredRun:
         return state
 
     @property
-    def standing(self) -> Standing | None:
+    def occupying_slurm_status(self) -> Standing | None:
         """The state of another Slurm job that holds the run. Only a job file's launch looks that up."""
         return None
 
@@ -99,11 +99,11 @@ class StoredRun:
         return ""
 
     @property
-    def edited(self) -> list[str]:
+    def edited_files(self) -> list[str]:
         """The modules and settings files that have changed since the run read them."""
         return []
 
     @property
-    def deleted(self) -> list[str]:
+    def deleted_output_folders(self) -> list[str]:
         """The run's output folders that are gone."""
         return []

@@ -54,7 +54,7 @@ class EarlierRun(TypedDict):
 
 def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
     """Return the means to learn the model's size. Without a job, they are the current directory and interpreter."""
-    variables, _ = env.without_launchers(env.snapshot())
+    variables, _ = env.without_launcher_variables(env.snapshot())
     if spec is None or runs_dir is None:
         return ModelContext(str(Path.cwd()), default_python(), variables)
     folders = runs.find_runs(runs_dir, spec.name)
@@ -77,13 +77,15 @@ def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
     """Return the first-step measurements of the newest run that has them, as a list of at most one."""
     for folder in folders[:_MAX_RUNS]:
         if (measured := read_verdict(folder)["measured"]) is not None:
-            return [{**measured, "run": folder.job, "global_batch": read_json(folder.data).get("global_batch")}]
+            return [
+                {**measured, "run": folder.job, "global_batch": read_json(folder.data_order_file).get("global_batch")}
+            ]
     return []
 
 
 def earlier_run(context: ModelContext) -> EarlierRun:
     """Return what the job's newest measured run tells. All values are blank if there is none."""
-    return decode(EarlierRun, next(iter(context.measured), {}))
+    return decode(EarlierRun, next(iter(context.first_step_measurements), {}))
 
 
 def with_earlier_run(inputs: Plan, context: ModelContext, origins: dict[str, str]) -> Plan:

@@ -47,7 +47,7 @@ class Node:
     """This node's name, and whether it hosts the coordinator. Node ranks follow the order of the names."""
 
     name: str
-    first: bool
+    hosts_coordinator: bool
 
 
 def parse(options: Mapping[str, str], nodes: int, ignore: Callable[[str, str], None]) -> Rendezvous:
@@ -126,7 +126,7 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
     host = env.get("SLURMD_NODENAME") or socket.gethostname()
     if (rank := rendezvous.node_rank) is not None:
         digits = len(str(nodes - 1))  # so that the names sort by rank
-        yield Node(f"{rank:0{digits}}-{host}", first=rank == 0)
+        yield Node(f"{rank:0{digits}}-{host}", hosts_coordinator=rank == 0)
         return
 
     is_host = rendezvous.is_host
@@ -146,11 +146,11 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
                     raise
 
         if number == 0:
-            yield Node(f"0-{host}", first=True)
+            yield Node(f"0-{host}", hosts_coordinator=True)
         elif number == 1:
-            yield Node(host, first=False)
+            yield Node(host, hosts_coordinator=False)
         else:
-            yield Node(f"{host}-{number}", first=False)
+            yield Node(f"{host}-{number}", hosts_coordinator=False)
 
 
 def listen_address(rendezvous: Rendezvous) -> str:

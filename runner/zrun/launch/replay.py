@@ -53,8 +53,8 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
 def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str, str]:
     """Build the environment of a single rank. Secrets come from the caller's environment."""
     # Drop the variables of an enclosing launcher. With `asked`, MPI options that the job file sets are kept.
-    shell_variables, _ = env.without_launchers(env.snapshot())
-    job_variables, _ = env.without_launchers(spec.env, asked=True)
+    shell_variables, _ = env.without_launcher_variables(env.snapshot())
+    job_variables, _ = env.without_launcher_variables(spec.env, asked=True)
     variables = shell_variables | job_variables
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
     settings = replace(settings, disable_hooks=spec.disable_hooks)

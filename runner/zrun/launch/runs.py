@@ -80,7 +80,7 @@ def write_job(folder: RunFolder, spec: dict[str, Any], yaml: str, slurm: SlurmJo
         if slurm is None:
             folder.slurm_job.unlink(missing_ok=True)
         else:
-            atomic_files.write_bytes(folder.slurm_job, f"{slurm.written()}\n".encode())
+            atomic_files.write_bytes(folder.slurm_job, f"{slurm.to_text()}\n".encode())
         atomic_files.write_json(folder.spec_json, spec)
     except OSError as error:
         raise _unwritable(folder.root, error) from error
@@ -137,7 +137,7 @@ def edited_sources(folder: RunFolder) -> list[str]:
     """List the modules and settings files that differ from those that the run has read."""
     # Rank 0 has recorded a digest of each file that it read.
     recorded = sources.read(sources.locate(folder.root, 0))
-    edited = sources.edited(recorded, sources.digests(recorded))
+    edited = sources.find_edited_files(recorded, sources.hash_files(recorded))
     # A file that a rank has written itself is marked as a result. Its change is no edit.
     return [file for file in edited if not folder.result_mark(file).exists()]
 
@@ -177,5 +177,5 @@ def move_to_slurm_job(folder: RunFolder) -> None:
     """Record the enclosing Slurm job, if any, as the run's. The run stays with the array task that began it."""
     if (enclosing := slurm_job.from_env()) is not None:
         last_job = read_slurm_job(folder)
-        moved = replace(enclosing, task=last_job.task if last_job else "")
-        atomic_files.write_bytes(folder.slurm_job, f"{moved.written()}\n".encode())
+        moved = replace(enclosing, array_task=last_job.array_task if last_job else "")
+        atomic_files.write_bytes(folder.slurm_job, f"{moved.to_text()}\n".encode())

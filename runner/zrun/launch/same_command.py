@@ -103,7 +103,7 @@ class Command:
             resume=self.resume,
             observe=self.spec.observe,
             slurm=self.slurm,
-            goes_back=self.step is not None,
+            has_step_option=self.step is not None,
         )
 
     def was_refused(self) -> bool:
@@ -112,13 +112,13 @@ class Command:
         The same command may give other arguments to Trainer or Lightning, which only a rank can see. Unless the user
         has asked to resume, that rank fails the run before it restores anything.
         """
-        return any(run.refusal for run in self.own_runs()[:1])
+        return any(run.refusal for run in self.exactly_matching_runs()[:1])
 
     def record(self, folder: RunFolder, *, unasked: bool = False) -> None:
         """Record this command for the run that it launches, and in its checkpoint directory."""
         # This empty file tells the ranks that the user has not asked to resume, so that they may refuse the run.
         if unasked:
-            write_text(folder.unasked, "")
+            write_text(folder.auto_resume_marker, "")
 
         # Runs of one command that are live at once are twins. A later repetition cannot say which of them it means.
         twins = [twin for twin in self._twins() if twin != folder]
@@ -139,10 +139,10 @@ class Command:
 
     def has_launched(self, folder: RunFolder) -> bool:
         """Whether this very command, with the same variables, has launched the run last."""
-        match = self.see(folder).match
+        match = self.view_run(folder).match
         return match is not None and match.is_exact
 
-    def see(self, folder: RunFolder) -> "CommandRun":
+    def view_run(self, folder: RunFolder) -> "CommandRun":
         """Return a view of the run that compares it with this command."""
         return CommandRun(folder, self)
 
@@ -150,8 +150,8 @@ class Command:
         """Return how this command differs from the recorded one, or None if they have too little in common."""
         if record.identity is None:
             return self._compare_old(record)
-        # The record holds only digests, salted with its run's id. `hidden` turns our identity into the same form.
-        return self.invocation.identity.hidden(record.folder.job).compare(record.identity)
+        # The record holds only digests, salted with its run's id. `with_hashed_texts` turns our identity into the same form.
+        return self.invocation.identity.with_hashed_texts(record.folder.job).compare(record.identity)
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
         """Compare with the record of a release up to 0.4.0."""
@@ -160,16 +160,16 @@ class Command:
         variables = self.invocation.identity.variables
         return Differences(variables=old_records.changed_variables(record.variables, record.folder.job, variables, ()))
 
-    def own_runs(self) -> list[PastRun]:
+    def exactly_matching_runs(self) -> list[PastRun]:
         """Return the runs that this very command has launched, newest first."""
         return [run for run in runs_of_task(self.slurm, self._runs()) if run.match and run.match.is_exact]
 
     def _runs(self) -> list[PastRun]:
-        return [self.see(folder) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
+        return [self.view_run(folder) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
 
     def _twins(self) -> list[RunFolder]:
         """Return the live runs of this very command."""
-        return [run.folder for run in self.own_runs() if has_processes(run.folder, self.slurm, self.port)]
+        return [run.folder for run in self.exactly_matching_runs() if has_processes(run.folder, self.slurm, self.port)]
 
     def _checkpoint_dir(self) -> Path | None:
         """Return `checkpoint.dir` if it is a directory outside the run's."""
@@ -228,7 +228,7 @@ class CommandRun(StoredRun):
         if (changed := self.command.compare(record)) is None:
             return None
         return Match(
-            changed=changed.variables,
+            changed_variables=changed.variables,
             other_arguments=len(changed.words),
             is_incidental=self._is_incidental(changed),
             has_twin=record.has_twin,
@@ -247,7 +247,7 @@ class CommandRun(StoredRun):
             (self.command.invocation.identity.words[position], record.identity.words[position])
             for position in changed.words
         )
-        return tuple(now.text for now, before in pairs if now.hidden(record.folder.job).text == before.text)
+        return tuple(now.text for now, before in pairs if now.with_hashed_texts(record.folder.job).text == before.text)
 
     def _is_incidental(self, changed: Differences) -> bool:
         """Whether only today's date differs, and variables that neither the job's code nor its settings mention.
@@ -255,7 +255,11 @@ class CommandRun(StoredRun):
         This applies only after a requeue by Slurm, which runs the same batch script again, perhaps on another day.
         """
         slurm = self.command.slurm
-        if slurm is None or not slurm.restarts or not self.command.invocation.dated.issuperset(changed.words):
+        if (
+            slurm is None
+            or not slurm.requeue_count
+            or not self.command.invocation.dated_word_positions.issuperset(changed.words)
+        ):
             return False
         return not runs.mentioned_variables(self.folder, changed.variables)
 
@@ -268,7 +272,7 @@ class CommandRun(StoredRun):
     def differences(self) -> str:
         changes = list_changes(read_spec(self.folder), self.command.spec)
         if self.match is not None:
-            changes += [f"another value of {name}" for name in self.match.changed]
+            changes += [f"another value of {name}" for name in self.match.changed_variables]
         return ", ".join(changes)
 
     @property
@@ -289,11 +293,11 @@ class CommandRun(StoredRun):
     def refusal(self) -> str:
         """Why a rank has refused to continue the run, or "". The rank writes that into the file `unasked`."""
         with suppress(OSError):
-            return read_plain(self.folder.unasked) if self.state == JobState.FAILED else ""
+            return read_plain(self.folder.auto_resume_marker) if self.state == JobState.FAILED else ""
         return ""
 
     @property
-    def edited(self) -> list[str]:
+    def edited_files(self) -> list[str]:
         """The modules and settings files that have changed since the run read them, unless the identity covers them."""
         if "code" in self.command.spec.allow_changed:
             return []
@@ -302,7 +306,7 @@ class CommandRun(StoredRun):
         return [file for file in runs.edited_sources(self.folder) if Path(file) not in compared]
 
     @property
-    def deleted(self) -> list[str]:
+    def deleted_output_folders(self) -> list[str]:
         """The run's output folders that someone has deleted."""
         return find_deleted_outputs(self.folder, self.command.runs_dir)
 

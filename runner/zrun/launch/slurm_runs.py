@@ -1,6 +1,6 @@
 """Ties a run to the Slurm job around this launch, and finds what that job's submission or last allocation has left.
 
-A run's SlurmRecord names its Slurm job. The record's `restarts` says which allocation has last *begun* the run:
+A run's SlurmRecord names its Slurm job. The record's `requeue_count` says which allocation has last *begun* the run:
 
     zrun submits the job              None
     the first allocation: `begin`     0
@@ -22,7 +22,7 @@ from zrun.client.slurm_record import SlurmRecord, Submission
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files
-from zrun.core.host.trust import why_foreign
+from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
@@ -45,7 +45,7 @@ def is_left_to_us(folder: RunFolder) -> bool:
     record = slurm_record.read(folder)
     if job is None or record is None or not slurm_queue.is_inside(record):
         return False
-    return record["restarts"] is None or record["restarts"] < job.restarts
+    return record["restarts"] is None or record["restarts"] < job.requeue_count
 
 
 def find_submitted(runs_dir: Path) -> RunFolder | None:
@@ -58,7 +58,7 @@ def _own_runs(runs_dir: Path) -> list[RunFolder]:
     """Return the runs of the enclosing Slurm job, newest first.
 
     This leaves out a run that was dropped because it matched an earlier training (`read_match`), and a run with files
-    of another user (`why_foreign`).
+    of another user (`describe_foreign_ownership`).
     """
     if slurm_job.from_env() is None:
         return []
@@ -66,7 +66,11 @@ def _own_runs(runs_dir: Path) -> list[RunFolder]:
     folders = []
     for folder in runs.find_runs_where(runs_dir, lambda _: True):
         record = slurm_record.read(folder)
-        if record and slurm_queue.is_inside(record) and not (other_runs.read_match(folder) or why_foreign(folder.root)):
+        if (
+            record
+            and slurm_queue.is_inside(record)
+            and not (other_runs.read_match(folder) or describe_foreign_ownership(folder.root))
+        ):
             folders.append(folder)
     return folders
 
@@ -82,7 +86,7 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
     job = slurm_job.from_env()
     record = slurm_record.read(folder)
     if job is not None and record is not None and is_left_to_us(folder):
-        record["restarts"] = job.restarts
+        record["restarts"] = job.requeue_count
         slurm_record.write(folder, record)
         return
 
@@ -98,7 +102,7 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
         job=slurm_commands.enclosing_job(),
         cluster=cluster,
         origin=slurm_commands.origin_of(scontrol_fields),
-        restarts=job.restarts,
+        restarts=job.requeue_count,
         log=scontrol_fields.get("StdOut", ""),
         submission=submission,
     )

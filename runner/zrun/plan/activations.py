@@ -24,7 +24,7 @@ class Shape:
     kv_heads: int = 0
     """The number of key and value heads, or 0 for as many as `heads`."""
     head_width: int = 0
-    inner: int = 0
+    given_mlp_width: int = 0
     """The width of the MLP, or 0 for the usual four times `hidden`."""
     gated: bool = True
     """Whether the MLP has a gate, as in SwiGLU."""
@@ -33,12 +33,12 @@ class Shape:
     flash: bool = True
 
     @property
-    def width(self) -> int:
+    def width_per_head(self) -> int:
         return self.head_width or self.hidden // self.heads
 
     @property
     def mlp_width(self) -> int:
-        return self.inner or 4 * self.hidden
+        return self.given_mlp_width or 4 * self.hidden
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +81,8 @@ def attention_layer(shape: Shape) -> float:
     There h is `hidden`, a is `heads` and s is `sequence`.
     """
     item_bytes = shape.item_bytes
-    kv_width = (shape.kv_heads or shape.heads) * shape.width
-    q_width = shape.heads * shape.width
+    kv_width = (shape.kv_heads or shape.heads) * shape.width_per_head
+    q_width = shape.heads * shape.width_per_head
 
     saved = item_bytes * shape.hidden  # input of the projections
     saved += item_bytes * (q_width + 2 * kv_width)  # q, k, v
@@ -99,14 +99,16 @@ def attention_layer(shape: Shape) -> float:
 def deltanet_layer(shape: Shape) -> float:
     """Return bytes per token in the chunked form (Yang et al. 2024), which stores one state per chunk."""
     item_bytes = shape.item_bytes
-    heads_width = shape.heads * shape.width
+    heads_width = shape.heads * shape.width_per_head
 
     saved = item_bytes * shape.hidden  # input of the projections
     saved += 2 * item_bytes * 3 * heads_width  # inputs of the short convolution and of its SiLU
     saved += item_bytes * 3 * heads_width  # q, k (of unit length), v
     saved += 2 * 4 * shape.heads  # decay and beta in fp32
     saved += item_bytes * shape.heads * CHUNK  # the solved triangular system of the chunk
-    saved += item_bytes * shape.heads * shape.width * shape.width / CHUNK  # the state before each chunk
+    saved += (
+        item_bytes * shape.heads * shape.width_per_head * shape.width_per_head / CHUNK
+    )  # the state before each chunk
     saved += 3 * item_bytes * heads_width  # output of the rule, its gate, the product
     return saved + _rest_of_layer(shape)
 

@@ -105,7 +105,7 @@ def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
     )
 
 
-def measure(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Measurement:
+def measure_local_links(ranks: int, python: str, workdir: str, env: Mapping[str, str]) -> Measurement:
     """Benchmark collectives between `ranks` local processes, which takes about half a minute.
 
     `env` must let `python` import zrun.worker. Raises the errors of `subprocesses.run`.

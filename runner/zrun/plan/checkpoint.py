@@ -16,11 +16,11 @@ from zrun.plan.strategies import Choice
 class Storage:
     """Bandwidths in bytes per second; None if unknown.
 
-    `rate` is that of the storage, for all ranks together. `staging` is that of one rank's copy to host memory.
+    `rate` is that of the storage, for all ranks together. `host_copy_rate` is that of one rank's copy to host memory.
     """
 
     rate: float | None = None
-    staging: float | None = None
+    host_copy_rate: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class CheckpointCost:
 def estimate_checkpoint(model: Model, recipe: Recipe, world: int, storage: Storage) -> CheckpointCost:
     """Estimate a checkpoint's cost. Ranks write equal shares, because zrun divides replicated tensors among them."""
     weights = model.params * recipe.parameter_bytes
-    total = weights + model.trainable * recipe.optimizer_bytes
+    total = weights + model.trainable_params * recipe.optimizer_bytes
     transfer_s = total / storage.rate if storage.rate else None
     return CheckpointCost(
         bytes=total,
@@ -58,7 +58,7 @@ def estimate_checkpoint(model: Model, recipe: Recipe, world: int, storage: Stora
         weights_bytes=weights,
         save_s=transfer_s,
         load_s=transfer_s,
-        staging_s=total / world / storage.staging if storage.staging else None,
+        staging_s=total / world / storage.host_copy_rate if storage.host_copy_rate else None,
     )
 
 

@@ -19,18 +19,18 @@ ROUNDS: Final = {"all_gather": 1, "reduce_scatter": 1, "all_reduce": 2, "broadca
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """A group with `local` ranks on each of `nodes` nodes. `side_by_side` such groups share a node's adapters.
+    """A group with `ranks_per_node` ranks on each of `nodes` nodes. `groups_per_node` such groups share a node's adapters.
 
     With 8 ranks per node, a group of 4 is `Ring(4, 1, 2)`, and a group of 16 is `Ring(8, 2, 1)`.
     """
 
-    local: int
+    ranks_per_node: int
     nodes: int
-    side_by_side: int
+    groups_per_node: int
 
     @property
     def size(self) -> int:
-        return self.local * self.nodes
+        return self.ranks_per_node * self.nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +48,8 @@ class Collective:
 class Links:
     """Bandwidths in bytes per second, per rank within a node and per node between nodes; None if unknown."""
 
-    intra: float | None = None
-    inter: float | None = None
+    intra_node_bandwidth: float | None = None
+    inter_node_bandwidth: float | None = None
     latency_intra_s: float = 0.0
     latency_inter_s: float = 0.0
 
@@ -58,8 +58,8 @@ class Links:
 class Cost:
     """The mean bytes sent per rank and the minimum time, for one collective or a whole step."""
 
-    intra: float
-    inter: float
+    intra_node_bytes: float
+    inter_node_bytes: float
     seconds: float | None
     inter_s: float
     """The part of `seconds` that is bound by inter-node links."""
@@ -76,7 +76,7 @@ def replica_ring(group: int, layout: Layout) -> Ring:
 
     With 2 nodes of 8 ranks and groups of 4, these are ranks 0, 4, 8 and 12, which make `Ring(2, 2, 4)`.
     """
-    replicas = layout.world // group
+    replicas = layout.world_size // group
     local = min(max(1, layout.per_node // group), replicas)
     return Ring(local, replicas // local, layout.per_node // local)
 
@@ -86,23 +86,23 @@ def list_collectives(
 ) -> list[Collective]:
     """List one optimizer step's collectives. Sharded gradients are reduced in every backward unless `sync` is last.
 
-    `choice` is a sharding strategy with its group size. The strategy's flags `optimizer`, `gradients` and `parameters`
+    `choice` is a sharding strategy with its group size. The strategy's flags `shards_optimizer`, `shards_gradients` and `shards_parameters`
     say which state it shards. `recipe` gives the bytes per element, and `accumulate` the backward passes per step.
     """
     parameter_bytes = model.params * recipe.gather_bytes
-    gradient_bytes = model.trainable * recipe.reduce_bytes
+    gradient_bytes = model.trainable_params * recipe.reduce_bytes
     strategy = choice.strategy
-    world_ring = group_ring(layout.world, layout)
+    world_ring = group_ring(layout.world_size, layout)
     buckets = max(1, -int(-gradient_bytes // DDP_BUCKET_BYTES))  # rounded up
 
     # The cases are DDP, then ZeRO-1 and ZeRO-2, and then the strategies that shard the parameters too.
-    if not strategy.optimizer:
+    if not strategy.shards_optimizer:
         collectives = [Collective("all_reduce", "gradients", gradient_bytes, buckets, world_ring)]
-    elif not strategy.parameters:
-        reductions = accumulate if strategy.gradients and sync == "every" else 1
+    elif not strategy.shards_parameters:
+        reductions = accumulate if strategy.shards_gradients and sync == "every" else 1
         collectives = [
             Collective("reduce_scatter", "gradients", reductions * gradient_bytes, reductions * buckets, world_ring),
-            Collective("all_gather", "parameters", model.trainable * recipe.parameter_bytes, 1, world_ring),
+            Collective("all_gather", "parameters", model.trainable_params * recipe.parameter_bytes, 1, world_ring),
         ]
     else:
         collectives = _sharded(choice, model, (parameter_bytes, gradient_bytes), layout, accumulate, sync)
@@ -120,7 +120,7 @@ def _sharded(
     parameter_bytes, gradient_bytes = sizes
     strategy = choice.strategy
     group = choice.shard_group
-    units = len(model.units) + 1  # with the root
+    units = len(model.wrap_units) + 1  # with the root
     ring = group_ring(group, layout)
     reductions = accumulate if sync == "every" else 1
 
@@ -129,9 +129,9 @@ def _sharded(
     ]
     if strategy.gathers_by_unit:
         # hpZ gathers from a secondary copy of the parameters, which is sharded within the node.
-        backward_ring = group_ring(choice.secondary, layout) if choice.secondary else ring
+        backward_ring = group_ring(choice.secondary_copy_ranks, layout) if choice.secondary_copy_ranks else ring
         # Backward gathers only the units again, because the root stays gathered from its forward on.
-        unit_share = 1 - model.root.params / model.params if model.units else 1.0
+        unit_share = 1 - model.root_unit.params / model.params if model.wrap_units else 1.0
         calls = accumulate * max(1, units - 1)
         collectives.append(
             Collective(
@@ -140,7 +140,7 @@ def _sharded(
         )
 
     collectives.append(Collective("reduce_scatter", "gradients", reductions * gradient_bytes, reductions * units, ring))
-    if strategy.grouped:  # each group holds a replica of the model
+    if strategy.shards_within_groups:  # each group holds a replica of the model
         # FSDP2 sums over replicas after each backward, MiCS once a step (its 2-hop gradient synchronisation).
         replica_sums = 1 if strategy.name == "mics" else reductions
         replicas = replica_ring(group, layout)
@@ -155,10 +155,10 @@ def _sharded(
 def estimate_cost(collective: Collective, links: Links, routing: str) -> Cost:
     """Estimate the traffic and time of a collective.
 
-    In a flat ring, 1 / `local` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
+    In a flat ring, 1 / `ranks_per_node` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
     within each.
     """
-    if routing == "hierarchical" and collective.ring.local > 1 and collective.ring.nodes > 1:
+    if routing == "hierarchical" and collective.ring.ranks_per_node > 1 and collective.ring.nodes > 1:
         return _hierarchical_cost(collective, links)
     return _flat_cost(collective, links)
 
@@ -167,11 +167,11 @@ def _hierarchical_cost(collective: Collective, links: Links) -> Cost:
     """Return the cost of two rings that run in turn, so that their times add up."""
     ring = collective.ring
     rounds = ROUNDS[collective.op]
-    intra = rounds * collective.bytes * (ring.local - 1) / ring.local
+    intra = rounds * collective.bytes * (ring.ranks_per_node - 1) / ring.ranks_per_node
     inter = rounds * collective.bytes * (ring.nodes - 1) / ring.size
 
-    intra_s = _intra_node_s(collective, links, intra, hops=rounds * (ring.local - 1))
-    inter_s = _inter_node_s(collective, links, inter * ring.local, hops=rounds * (ring.nodes - 1))
+    intra_s = _intra_node_s(collective, links, intra, hops=rounds * (ring.ranks_per_node - 1))
+    inter_s = _inter_node_s(collective, links, inter * ring.ranks_per_node, hops=rounds * (ring.nodes - 1))
     seconds = None if intra_s is None or inter_s is None else intra_s + inter_s
     return Cost(intra, inter, seconds, inter_s or 0.0)
 
@@ -183,13 +183,13 @@ def _flat_cost(collective: Collective, links: Links) -> Cost:
     spans_nodes = ring.nodes > 1
     rank_bytes = rounds * collective.bytes * (ring.size - 1) / ring.size
     # Only one of a node's ranks sends to the next node, and the result is the mean over all of them.
-    inter = rank_bytes / ring.local if spans_nodes else 0.0
+    inter = rank_bytes / ring.ranks_per_node if spans_nodes else 0.0
     intra = rank_bytes - inter
 
     # If the ring spans nodes, each of its hops waits for a link between two of them.
     hops = rounds * (ring.size - 1)
     intra_hops = 0 if spans_nodes else hops
-    intra_s = _intra_node_s(collective, links, rank_bytes, intra_hops) if ring.local > 1 else 0.0
+    intra_s = _intra_node_s(collective, links, rank_bytes, intra_hops) if ring.ranks_per_node > 1 else 0.0
     inter_s = _inter_node_s(collective, links, rank_bytes, hops) if spans_nodes else 0.0
     if intra_s is None or inter_s is None:
         return Cost(intra, inter, seconds=None, inter_s=0.0)
@@ -200,19 +200,19 @@ def _intra_node_s(collective: Collective, links: Links, rank_bytes: float, hops:
     """Return the time in which one rank sends these bytes within its node, or None if the bandwidth is unknown."""
     if not rank_bytes:
         return 0.0
-    if links.intra is None:
+    if links.intra_node_bandwidth is None:
         return None
-    return rank_bytes / links.intra + collective.calls * hops * links.latency_intra_s
+    return rank_bytes / links.intra_node_bandwidth + collective.calls * hops * links.latency_intra_s
 
 
 def _inter_node_s(collective: Collective, links: Links, group_bytes: float, hops: int) -> float | None:
     """Return the time in which all of a node's groups each send these bytes, or None if the bandwidth is unknown."""
     if not group_bytes:
         return 0.0
-    if links.inter is None:
+    if links.inter_node_bandwidth is None:
         return None
-    node_bytes = group_bytes * collective.ring.side_by_side
-    return node_bytes / links.inter + collective.calls * hops * links.latency_inter_s
+    node_bytes = group_bytes * collective.ring.groups_per_node
+    return node_bytes / links.inter_node_bandwidth + collective.calls * hops * links.latency_inter_s
 
 
 def total_cost(collectives: Sequence[Collective], links: Links, routing: str) -> Cost:
@@ -220,8 +220,8 @@ def total_cost(collectives: Sequence[Collective], links: Links, routing: str) ->
     costs = [estimate_cost(collective, links, routing) for collective in collectives]
     known_times_s = [cost.seconds for cost in costs if cost.seconds is not None]
     return Cost(
-        sum(cost.intra for cost in costs),
-        sum(cost.inter for cost in costs),
+        sum(cost.intra_node_bytes for cost in costs),
+        sum(cost.inter_node_bytes for cost in costs),
         sum(known_times_s) if len(known_times_s) == len(costs) else None,
         sum(cost.inter_s for cost in costs),
     )
@@ -234,6 +234,6 @@ def to_json(collective: Collective, links: Links, routing: str) -> dict[str, Any
         "what": collective.what,
         "calls": collective.calls,
         "group": collective.ring.size,
-        "wire_bytes": {"intra": round(cost.intra), "inter": round(cost.inter)},
+        "wire_bytes": {"intra": round(cost.intra_node_bytes), "inter": round(cost.inter_node_bytes)},
         "seconds": cost.seconds,
     }

@@ -12,7 +12,7 @@ from zrun.plan.activations import Shape
 class Speed:
     """A rank's peak FLOP/s (None if unknown) and the fraction of it that is achieved."""
 
-    flops: float | None = None
+    peak_flops: float | None = None
     mfu: float = 0.4
 
 
@@ -25,17 +25,17 @@ def step_flops(params: int, tokens: int, shape: Shape | None, checkpointing: str
     per_token = 6.0 * params
     if shape is not None:
         attention_layers = shape.layers - shape.deltanet_layers
-        per_token += 12.0 * attention_layers * shape.heads * shape.width * shape.sequence
+        per_token += 12.0 * attention_layers * shape.heads * shape.width_per_head * shape.sequence
         # A DeltaNet layer reads a state instead of T keys.
-        per_token += 12.0 * shape.deltanet_layers * shape.heads * shape.width * shape.width
+        per_token += 12.0 * shape.deltanet_layers * shape.heads * shape.width_per_head * shape.width_per_head
     return per_token * tokens * (4 / 3 if checkpointing == "full" else 1.0)
 
 
 def compute_s(flops: float, speed: Speed) -> float | None:
-    return None if speed.flops is None else flops / (speed.flops * speed.mfu)
+    return None if speed.peak_flops is None else flops / (speed.peak_flops * speed.mfu)
 
 
-def floor_s(compute: float | None, wire: float | None) -> float | None:
+def overlapped_step_s(compute: float | None, wire: float | None) -> float | None:
     """Return the step time with perfect overlap: the longer of the times that are known and nonzero."""
     return max((seconds for seconds in (compute, wire) if seconds), default=None)
 

@@ -20,7 +20,7 @@ class FailureModel:
     """The failure rate, per 1000 node-days, and the time that each failure and checkpoint costs."""
 
     nodes: int
-    failures: float
+    failure_rate: float
     detection_s: float
     restart_s: float
     stall_s: float
@@ -30,7 +30,7 @@ class FailureModel:
     @property
     def mttf_s(self) -> float:
         """The job's mean time to failure, given that any node failure interrupts it (Kokolis et al. 2025)."""
-        return DAY_S * 1000 / (self.nodes * self.failures) if self.failures else math.inf
+        return DAY_S * 1000 / (self.nodes * self.failure_rate) if self.failure_rate else math.inf
 
     @property
     def down_s(self) -> float:
@@ -69,7 +69,7 @@ def ettr(interval_s: float, failure_model: FailureModel) -> float:
     return interval_s / wall_s_per_interval
 
 
-def closed_form(interval_s: float, failure_model: FailureModel) -> float:
+def approximate_ettr(interval_s: float, failure_model: FailureModel) -> float:
     """Return (1 - (R + t/2) / M) / (1 + d/t), the small-loss approximation of Kokolis et al. 2025, for comparison."""
     if math.isinf(failure_model.mttf_s) or interval_s <= 0:
         return ettr(interval_s, failure_model)

@@ -22,34 +22,34 @@ ASSUMED_RESTART_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class PlanInputs:
-    """The planner's inputs. `wraps` holds alternative wrap policies, and `origins` the source of each assumption."""
+    """The planner's inputs. `models_by_wrap` holds alternative wrap policies, and `assumption_origins` the source of each assumption."""
 
     model: Model
-    wraps: dict[str, Model]
+    models_by_wrap: dict[str, Model]
     recipe: Recipe
     """The dtype of each kind of training state."""
-    place: Layout
+    rank_layout: Layout
     """The number of ranks, in all and per node."""
-    memory: int | None
+    device_memory_bytes: int | None
     """The bytes of device memory per rank."""
     options: TrainingOptions
     activations: Activations | None
     shape: Shape | None
     micro_batch: int
     sequence: int | None
-    checkpointing: str
+    activation_checkpointing: str
     """Activation checkpointing: `none` or `full`."""
     routing: str
     """How a collective crosses nodes: in one `flat` ring, or `hierarchical`, between nodes and then within each."""
     links: Links
     speed: Speed
     storage: Storage
-    saving: CheckpointCost
+    checkpoint_cost: CheckpointCost
     failure_model: FailureModel | None
     """None if the cost of a checkpoint is unknown."""
-    origins: dict[str, str] = field(default_factory=dict)
+    assumption_origins: dict[str, str] = field(default_factory=dict)
     """For example `{"detection_s": "assumed"}`."""
-    configured_s: float | None = None
+    configured_interval_s: float | None = None
     """The job file's `checkpoint.every`, if it is a duration."""
 
 
@@ -83,39 +83,41 @@ def resolve_inputs(
 
     return PlanInputs(
         model=model,
-        wraps=wraps,
+        models_by_wrap=wraps,
         recipe=recipe,
-        place=layout,
-        memory=plan.memory_bytes,
+        rank_layout=layout,
+        device_memory_bytes=plan.memory_bytes,
         options=_training_options(plan),
         activations=counted or (estimate_activations(shape, checkpointing) if shape else None),
         shape=shape,
         micro_batch=plan.micro_batch or 1,
         sequence=plan.sequence,
-        checkpointing=checkpointing,
+        activation_checkpointing=checkpointing,
         routing=plan.routing or "flat",
         links=Links(plan.intra, plan.inter, plan.latency_intra_s or 0.0, plan.latency_inter_s or 0.0),
         speed=Speed(plan.flops, plan.mfu or 0.4),  # MFU is the share of the peak FLOP/s that the training reaches
         storage=storage,
-        saving=checkpoint_cost,
+        checkpoint_cost=checkpoint_cost,
         failure_model=failure_model,
-        origins=origins,
-        configured_s=configured_s,
+        assumption_origins=origins,
+        configured_interval_s=configured_s,
     )
 
 
 def _storage(plan: Plan, measured: RunHistory, state_bytes: float) -> tuple[Storage, dict[str, str]]:
     """Return the configured bandwidths, falling back to those measured in earlier saves."""
-    rates = measured.rates(state_bytes)
+    rates = measured.estimate_save_rates(state_bytes)
     if rates is None:
         return Storage(plan.storage, plan.staging), {}
 
     origins = {}
     if plan.storage is None:
         origins["storage"] = f"{rates.storage / 1e9:.3g} GB/s, median of {rates.description} by this installation"
-    if plan.staging is None and rates.staging is not None:
-        origins["staging"] = f"{rates.staging / 1e9:.3g} GB/s per rank, from how long the same saves blocked training"
-    return Storage(plan.storage or rates.storage, plan.staging or rates.staging), origins
+    if plan.staging is None and rates.host_copy_rate is not None:
+        origins["staging"] = (
+            f"{rates.host_copy_rate / 1e9:.3g} GB/s per rank, from how long the same saves blocked training"
+        )
+    return Storage(plan.storage or rates.storage, plan.staging or rates.host_copy_rate), origins
 
 
 def _training_options(plan: Plan) -> TrainingOptions:
@@ -149,7 +151,7 @@ def _shape(plan: Plan, recipe: Recipe) -> Shape | None:
         deltanet_layers=plan.deltanet_layers or 0,
         kv_heads=plan.kv_heads or 0,
         head_width=plan.head_width or 0,
-        inner=plan.inner or 0,
+        given_mlp_width=plan.inner or 0,
         gated=(plan.mlp or "gated") == "gated",
         dropout=bool(plan.dropout),
         vocabulary=plan.vocabulary or 0,
@@ -161,7 +163,7 @@ def _failure_model(
     plan: Plan, layout: Layout, checkpoint_cost: CheckpointCost, measured: RunHistory
 ) -> tuple[FailureModel | None, dict[str, str]]:
     """Return the failure model, and the origin of each of its values that the user has not given."""
-    measured_origin = f"median of {measured.incidents} incidents of this installation"
+    measured_origin = f"median of {measured.incident_count} incidents of this installation"
     origins: dict[str, str] = {}
 
     detection = plan.detection_s

@@ -2,7 +2,7 @@
 
 The persistent part is the rank's share of the parameters, gradients and optimizer state. A step adds activations,
 communication buffers and, under FSDP, the gathered *units*, which are the modules that it wraps. A strategy's flags
-`parameters`, `gradients` and `optimizer` say which state it shards.
+`shards_parameters`, `shards_gradients` and `shards_optimizer` say which state it shards.
 
 See docs/reference/plan.md for the method and its sources.
 """
@@ -40,8 +40,8 @@ class PersistentMemory:
 class TrainingOptions:
     """The training options that affect memory."""
 
-    accumulate: int = 1
-    sync: str = "every"
+    accumulation_steps: int = 1
+    gradient_sync: str = "every"
     """Which backward passes of a step reduce the gradients: `every` or `last`."""
     optimizer: str = "foreach"
     ddp_buckets: str = "copy"
@@ -57,44 +57,48 @@ class PeakMemory:
     parameters: float
     gradients: float
     optimizer: float
-    gathered: float
+    gathered_parameters: float
     """Gathered parameters: the current unit, the prefetched unit and the root, or else the whole model."""
     unit_gradients: float
     """The gradients of the current unit and the root, before they are sharded."""
-    temporaries: float
+    reduction_buffers: float
     """The buffers in which gradients are reduced."""
     activations: float | None
-    working: float
+    activation_gradients: float
     """The activation gradients of the current layer."""
     optimizer_step: float
     """The optimizer step's temporary memory. Activations have been freed by then."""
-    accumulated: bool
+    has_accumulated_gradients: bool
     """Gradients from an earlier backward pass coexist with the activations."""
 
     @property
     def total(self) -> float:
         """The peak in bytes. Without accumulation, gradients replace activations, so only the larger counts."""
         activations = self.activations or 0.0
-        if self.accumulated:
+        if self.has_accumulated_gradients:
             gradients_and_activations = self.gradients + activations
         else:
             gradients_and_activations = max(self.gradients, activations)
 
         during_backward = (
-            gradients_and_activations + self.gathered + self.unit_gradients + self.temporaries + self.working
+            gradients_and_activations
+            + self.gathered_parameters
+            + self.unit_gradients
+            + self.reduction_buffers
+            + self.activation_gradients
         )
         during_update = self.gradients + self.optimizer_step
         return self.parameters + self.optimizer + max(during_backward, during_update)
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "gathered": round(self.gathered),
+            "gathered": round(self.gathered_parameters),
             "unit_gradients": round(self.unit_gradients),
-            "temporaries": round(self.temporaries),
+            "temporaries": round(self.reduction_buffers),
             "optimizer_step": round(self.optimizer_step),
             "activations": None if self.activations is None else round(self.activations),
-            "working": round(self.working),
-            "gradients_meet_activations": self.accumulated,
+            "working": round(self.activation_gradients),
+            "gradients_meet_activations": self.has_accumulated_gradients,
         }
 
 
@@ -105,14 +109,14 @@ def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> Persist
     """
     group = choice.shard_group
     strategy = choice.strategy
-    parameters = model.params * recipe.parameter_bytes / (group if strategy.parameters else 1)
-    # The strategy hpZ keeps a second copy of the parameters, which is sharded over only `secondary` ranks.
-    if choice.secondary:
-        parameters += model.params * recipe.gather_bytes / choice.secondary
+    parameters = model.params * recipe.parameter_bytes / (group if strategy.shards_parameters else 1)
+    # The strategy hpZ keeps a second copy of the parameters, which is sharded over only `secondary_copy_ranks` ranks.
+    if choice.secondary_copy_ranks:
+        parameters += model.params * recipe.gather_bytes / choice.secondary_copy_ranks
     return PersistentMemory(
         parameters=parameters,
-        gradients=model.trainable * recipe.gradient_bytes / (group if strategy.gradients else 1),
-        optimizer=model.trainable * recipe.optimizer_bytes / (group if strategy.optimizer else 1),
+        gradients=model.trainable_params * recipe.gradient_bytes / (group if strategy.shards_gradients else 1),
+        optimizer=model.trainable_params * recipe.optimizer_bytes / (group if strategy.shards_optimizer else 1),
     )
 
 
@@ -127,14 +131,14 @@ def estimate_peak(
     """Estimate the peak, which occurs in the largest unit's backward pass or in the optimizer step."""
     strategy = choice.strategy
     gathered, unit_gradients, buffers = _transients(choice, model, recipe, options)
-    defers_reduction = options.sync == "last" and options.accumulate > 1
-    if strategy.optimizer and strategy.gradients and defers_reduction:
-        buffers += model.trainable * recipe.reduce_bytes  # full gradients are held until the last backward
+    defers_reduction = options.gradient_sync == "last" and options.accumulation_steps > 1
+    if strategy.shards_optimizer and strategy.shards_gradients and defers_reduction:
+        buffers += model.trainable_params * recipe.reduce_bytes  # full gradients are held until the last backward
 
     # A foreach optimizer updates all its parameters at once, with a temporary value for each.
-    updated_params = model.trainable / (choice.shard_group if strategy.optimizer else 1)
+    updated_params = model.trainable_params / (choice.shard_group if strategy.shards_optimizer else 1)
     optimizer_step = updated_params * recipe.widest_moment_bytes if options.optimizer == "foreach" else 0.0
-    if not strategy.gradients:
+    if not strategy.shards_gradients:
         optimizer_step += buffers  # DDP's buckets stay allocated during the optimizer step
 
     state = estimate_persistent(choice, model, recipe)
@@ -142,13 +146,13 @@ def estimate_peak(
         parameters=state.parameters,
         gradients=state.gradients,
         optimizer=state.optimizer,
-        gathered=gathered,
+        gathered_parameters=gathered,
         unit_gradients=unit_gradients,
-        temporaries=buffers,
+        reduction_buffers=buffers,
         activations=activations.bytes(micro_batch) if activations else None,
-        working=activations.working_per_sample * micro_batch if activations else 0.0,
+        activation_gradients=activations.working_per_sample * micro_batch if activations else 0.0,
         optimizer_step=optimizer_step,
-        accumulated=options.accumulate > 1,
+        has_accumulated_gradients=options.accumulation_steps > 1,
     )
 
 
@@ -160,22 +164,22 @@ def _transients(choice: Choice, model: Model, recipe: Recipe, options: TrainingO
     not depend on them are counted.
     """
     strategy = choice.strategy
-    if not strategy.gradients:  # DDP and ZeRO-1
-        buckets = model.trainable * recipe.gradient_bytes if options.ddp_buckets == "copy" else 0.0
+    if not strategy.shards_gradients:  # DDP and ZeRO-1
+        buckets = model.trainable_params * recipe.gradient_bytes if options.ddp_buckets == "copy" else 0.0
         return 0.0, 0.0, buckets
-    if not strategy.parameters:  # ZeRO-2
-        buckets = 2.0 * min(BUCKET_ELEMENTS, model.trainable) * recipe.reduce_bytes
+    if not strategy.shards_parameters:  # ZeRO-2
+        buckets = 2.0 * min(BUCKET_ELEMENTS, model.trainable_params) * recipe.reduce_bytes
         return 0.0, 0.0, buckets
 
-    root = model.root if model.units else Unit(0, 0)
+    root = model.root_unit if model.wrap_units else Unit(0, 0)
     gathered, gradients = _largest_unit_backward(model, recipe)
-    gradients += root.trainable * recipe.gather_bytes
+    gradients += root.trainable_params * recipe.gather_bytes
     if strategy.gathers_by_unit:
         gathered += root.params * recipe.gather_bytes
     else:
         gathered = model.params * recipe.gather_bytes
 
-    reduce_buffer = max(unit.trainable for unit in (*model.units, root)) * recipe.reduce_bytes
+    reduce_buffer = max(unit.trainable_params for unit in (*model.wrap_units, root)) * recipe.reduce_bytes
     return gathered, gradients, reduce_buffer
 
 
@@ -183,9 +187,9 @@ def _largest_unit_backward(model: Model, recipe: Recipe) -> tuple[float, float]:
     """Return the bytes of gathered parameters and of gradients for the unit whose backward pass needs the most."""
     sizes = []
     prefetched_params = 0
-    for unit in model.units:
+    for unit in model.wrap_units:
         gathered = (unit.params + prefetched_params) * recipe.gather_bytes
-        gradients = unit.trainable * recipe.gather_bytes
+        gradients = unit.trainable_params * recipe.gather_bytes
         sizes.append((gathered, gradients))
         prefetched_params = unit.params  # backward runs in reverse, so the next unit prefetches this one
     return max(sizes, key=sum, default=(0.0, 0.0))

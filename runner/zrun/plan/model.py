@@ -26,33 +26,33 @@ class Unit:
     """One wrapped module. A tied parameter counts in the first unit that uses it."""
 
     params: int
-    trainable: int
+    trainable_params: int
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model with its `units` in forward order. The root holds the rest and stays gathered through backward."""
+    """A model with its `wrap_units` in forward order. The root holds the rest and stays gathered through backward."""
 
     params: int
-    trainable: int
-    units: tuple[Unit, ...] = ()
+    trainable_params: int
+    wrap_units: tuple[Unit, ...] = ()
     source: str = "params"
     """Where the size comes from, such as a file's path, for the plan's heading."""
 
     @property
-    def root(self) -> Unit:
+    def root_unit(self) -> Unit:
         return Unit(
-            self.params - sum(unit.params for unit in self.units),
-            self.trainable - sum(unit.trainable for unit in self.units),
+            self.params - sum(unit.params for unit in self.wrap_units),
+            self.trainable_params - sum(unit.trainable_params for unit in self.wrap_units),
         )
 
     def to_json(self) -> dict[str, Any]:
         return {
             "params": self.params,
-            "trainable": self.trainable,
-            "units": len(self.units),
-            "largest_unit": max((unit.params for unit in self.units), default=None),
-            "root_params": self.root.params,
+            "trainable": self.trainable_params,
+            "units": len(self.wrap_units),
+            "largest_unit": max((unit.params for unit in self.wrap_units), default=None),
+            "root_params": self.root_unit.params,
             "source": self.source,
         }
 

@@ -29,10 +29,10 @@ _INTEGER_DTYPES: Final = {"I64", "I32", "I16", "I8", "U64", "U32", "U16", "U8", 
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A stored model's size. `units` groups parameters by their first numbered module (`model.layers.0`), if any."""
+    """A stored model's size. `unit_sizes` groups parameters by their first numbered module (`model.layers.0`), if any."""
 
     params: int
-    units: tuple[int, ...]
+    unit_sizes: tuple[int, ...]
     source: str
 
 

@@ -24,24 +24,24 @@ class ModelSize:
     """A model's size, its alternative wrap policies and, if a loss was given, its counted activations."""
 
     model: Model
-    wraps: dict[str, Model] = field(default_factory=dict)
-    counted: Activations | None = None
+    models_by_wrap: dict[str, Model] = field(default_factory=dict)
+    traced_activations: Activations | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ModelContext:
     """Where to look for a model's size and how to run the job's code.
 
-    `checkpoints` are the directories of earlier attempts, and `measured` their first-step measurements
-    (core/ipc/first_steps.py, plus a `run` key), both newest first. `within_s` is the timeout for the job's code.
+    `checkpoints` are the directories of earlier attempts, and `first_step_measurements` their first-step measurements
+    (core/ipc/first_steps.py, plus a `run` key), both newest first. `timeout_s` is the timeout for the job's code.
     """
 
     workdir: str
     python: str
     env: Mapping[str, str]
     checkpoints: Iterable[CheckpointPlace] = ()
-    measured: Iterable[Mapping[str, Any]] = ()
-    within_s: float = subprocesses.TIMEOUT_S
+    first_step_measurements: Iterable[Mapping[str, Any]] = ()
+    timeout_s: float = subprocesses.TIMEOUT_S
 
 
 def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
@@ -55,14 +55,14 @@ def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
         return _from_probe(plan, context)
     if plan.model is not None:
         stored_model = model_files.from_path(Path(context.workdir, plan.model))
-        return _from_counts(plan, stored_model.params, stored_model.units, stored_model.source)
+        return _from_counts(plan, stored_model.params, stored_model.unit_sizes, stored_model.source)
     if plan.params is not None:
         return _from_counts(plan, plan.params, (), "params")
 
     for directory in context.checkpoints:
         if earlier := model_files.from_latest_checkpoint(directory):
-            return _from_counts(plan, earlier.params, earlier.units, earlier.source)
-    for measurement in context.measured:
+            return _from_counts(plan, earlier.params, earlier.unit_sizes, earlier.source)
+    for measurement in context.first_step_measurements:
         if isinstance(params := measurement.get("params"), int):
             # The user's `frozen` takes precedence over the count of trainable parameters that the run has recorded.
             frozen = plan.frozen
@@ -122,14 +122,14 @@ def _from_probe(plan: Plan, context: ModelContext) -> ModelSize:
         f"it is imported in {context.workdir} with {context.python} and called without arguments; it must return a "
         "torch.nn.Module"
         + ("; --loss is called with the model and a number of samples, and returns the loss" if plan.loss else ""),
-        context.within_s,
+        context.timeout_s,
     )
 
     wraps = {name: _model(probe["whole"], units, str(plan.model)) for name, units in probe["wraps"].items()}
     counted = probe.get("activations")
     activations = None
     if counted:
-        layers = max((len(model.units) for model in wraps.values()), default=1)
+        layers = max((len(model.wrap_units) for model in wraps.values()), default=1)
         # The second value is the working memory of one layer's backward pass, taken as an average layer's activations.
         activations = Activations(counted["per_sample"], counted["per_sample"] / layers, counted["fixed"], "counted")
 

@@ -30,10 +30,10 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Bytes per second, for all ranks (`storage`) and for one (`staging`), with a description of the sample."""
+    """Bytes per second, for all ranks (`storage`) and for one (`host_copy_rate`), with a description of the sample."""
 
     storage: float
-    staging: float | None
+    host_copy_rate: float | None
     description: str
 
 
@@ -41,12 +41,12 @@ class Rates:
 class RunHistory:
     """Measurements from earlier runs. Times are medians in seconds, or None with fewer than three incidents."""
 
-    incidents: int = 0
+    incident_count: int = 0
     detection_s: float | None = None
     restart_s: float | None = None
     saves: tuple[Save, ...] = ()
 
-    def rates(self, state_bytes: float) -> Rates | None:
+    def estimate_save_rates(self, state_bytes: float) -> Rates | None:
         """Estimate bandwidths from the largest saves. Return None if they are too few or too small for this state."""
         largest_bytes = max((save.bytes for save in self.saves), default=0)
         if largest_bytes * _MAX_EXTRAPOLATION < state_bytes:
@@ -68,7 +68,7 @@ def read_run_history(verdicts: Iterable[Path]) -> RunHistory:
     runs = [read_json(path) for path in verdicts]
     incidents = [incident for verdict in runs for incident in _get_records(verdict, "incidents")]
     return RunHistory(
-        incidents=len(incidents),
+        incident_count=len(incidents),
         detection_s=_median_s(incidents, "detected_s"),
         restart_s=_median_s(incidents, "recovered_s"),
         saves=tuple(save for verdict in runs for save in _saves(verdict)),

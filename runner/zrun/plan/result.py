@@ -24,23 +24,25 @@ from zrun.spec.plan import PUBLISHED
 
 def build_plan(inputs: PlanInputs) -> dict[str, Any]:
     """Return the complete plan. Unknown values are None, and `notes` names the options that would supply them."""
-    rows = [_row(choice, inputs) for choice in list_choices(inputs.place)]
+    rows = [_row(choice, inputs) for choice in list_choices(inputs.rank_layout)]
     return {
         "params": inputs.model.params,
-        "world": inputs.place.world,
-        "nodes": inputs.place.nodes,
-        "ranks_per_node": inputs.place.per_node,
-        "memory_bytes": inputs.memory,
+        "world": inputs.rank_layout.world_size,
+        "nodes": inputs.rank_layout.nodes,
+        "ranks_per_node": inputs.rank_layout.per_node,
+        "memory_bytes": inputs.device_memory_bytes,
         "headroom": inputs.options.headroom,
         "model": inputs.model.to_json(),
         "recipe": inputs.recipe.to_json(),
-        "batch": global_batch(inputs.place.world, inputs.micro_batch, inputs.options.accumulate, inputs.sequence),
+        "batch": global_batch(
+            inputs.rank_layout.world_size, inputs.micro_batch, inputs.options.accumulation_steps, inputs.sequence
+        ),
         "choices": rows,
         "best": _best(rows),
         "wraps": _wraps(inputs),
         "checkpoint": _checkpoint(inputs),
         "ettr": _ettr(inputs),
-        "origins": inputs.origins,
+        "origins": inputs.assumption_origins,
         "notes": _notes(inputs),
     }
 
@@ -54,18 +56,18 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     fits: str | None = None
     left_bytes: int | None = None
     largest_micro_batch: int | None = None
-    if inputs.memory is not None:
-        fits = memory.check_fit(peak.total, inputs.memory, options.headroom)
-        left_bytes = round(inputs.memory * (1 - options.headroom) - peak.total)
+    if inputs.device_memory_bytes is not None:
+        fits = memory.check_fit(peak.total, inputs.device_memory_bytes, options.headroom)
+        left_bytes = round(inputs.device_memory_bytes * (1 - options.headroom) - peak.total)
         if inputs.activations:
             largest_micro_batch = memory.largest_micro_batch(
-                choice, model, recipe, options, inputs.activations, inputs.memory
+                choice, model, recipe, options, inputs.activations, inputs.device_memory_bytes
             )
 
     row: dict[str, Any] = {
         "strategy": choice.strategy.name,
         "shard_group": choice.shard_group,
-        "secondary_group": choice.secondary or None,
+        "secondary_group": choice.secondary_copy_ranks or None,
         "label": choice.label,
         "persistent_bytes": memory.estimate_persistent(choice, model, recipe).to_json(),
         "peak_bytes": round(peak.total),
@@ -80,7 +82,12 @@ def _row(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
 def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     """Return a row's traffic and times. The step's *floor* assumes that communication and computation overlap."""
     collectives = communication.list_collectives(
-        choice, inputs.model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
+        choice,
+        inputs.model,
+        inputs.recipe,
+        inputs.rank_layout,
+        inputs.options.accumulation_steps,
+        inputs.options.gradient_sync,
     )
     cost = communication.total_cost(collectives, inputs.links, inputs.routing)
     # For comparison, the routing that was not chosen: one flat ring, or separate rings between and within nodes.
@@ -88,26 +95,26 @@ def _times(choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
         collectives, inputs.links, "hierarchical" if inputs.routing == "flat" else "flat"
     )
 
-    tokens = inputs.micro_batch * inputs.options.accumulate * (inputs.sequence or 0)
-    flops = compute.step_flops(inputs.model.params, tokens, inputs.shape, inputs.checkpointing)
+    tokens = inputs.micro_batch * inputs.options.accumulation_steps * (inputs.sequence or 0)
+    flops = compute.step_flops(inputs.model.params, tokens, inputs.shape, inputs.activation_checkpointing)
     compute_s = compute.compute_s(flops, inputs.speed) if tokens else None
     sequential_s = compute_s + cost.seconds if compute_s is not None and cost.seconds is not None else None
 
     return {
-        "wire_bytes": {"intra": round(cost.intra), "inter": round(cost.inter)},
+        "wire_bytes": {"intra": round(cost.intra_node_bytes), "inter": round(cost.inter_node_bytes)},
         "wire_bytes_other_routing": {
-            "intra": round(other_routing_cost.intra),
-            "inter": round(other_routing_cost.inter),
+            "intra": round(other_routing_cost.intra_node_bytes),
+            "inter": round(other_routing_cost.inter_node_bytes),
             "seconds": other_routing_cost.seconds,
         },
         "collectives": [communication.to_json(collective, inputs.links, inputs.routing) for collective in collectives],
         "collective_calls": sum(collective.calls for collective in collectives),
         "wire_s": cost.seconds,
         "compute_s": compute_s,
-        "step_floor_s": compute.floor_s(compute_s, cost.seconds),
+        "step_floor_s": compute.overlapped_step_s(compute_s, cost.seconds),
         "step_without_overlap_s": sequential_s,
         "bound": compute.find_bottleneck(compute_s, cost.seconds, cost.inter_s),
-        "load_s": load_s(choice, inputs.model, inputs.recipe, inputs.place.world, inputs.storage),
+        "load_s": load_s(choice, inputs.model, inputs.recipe, inputs.rank_layout.world_size, inputs.storage),
     }
 
 
@@ -127,20 +134,25 @@ def _best(rows: list[dict[str, Any]]) -> dict[str, Any] | None:
 
 def _wraps(inputs: PlanInputs) -> list[dict[str, Any]]:
     """Compare the wrap policies under ZeRO-3 across all ranks."""
-    choice = Choice(STRATEGIES["zero3"], inputs.place.world)
-    return [_wrap(name, model, choice, inputs) for name, model in inputs.wraps.items()]
+    choice = Choice(STRATEGIES["zero3"], inputs.rank_layout.world_size)
+    return [_wrap(name, model, choice, inputs) for name, model in inputs.models_by_wrap.items()]
 
 
 def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[str, Any]:
     peak = memory.estimate_peak(choice, model, inputs.recipe, inputs.options, inputs.activations, inputs.micro_batch)
     collectives = communication.list_collectives(
-        choice, model, inputs.recipe, inputs.place, inputs.options.accumulate, inputs.options.sync
+        choice,
+        model,
+        inputs.recipe,
+        inputs.rank_layout,
+        inputs.options.accumulation_steps,
+        inputs.options.gradient_sync,
     )
     return {
         "wrap": name,
-        "units": len(model.units),
-        "largest_unit": max(unit.params for unit in model.units),
-        "transient_bytes": round(peak.gathered + peak.unit_gradients + peak.temporaries),
+        "units": len(model.wrap_units),
+        "largest_unit": max(unit.params for unit in model.wrap_units),
+        "transient_bytes": round(peak.gathered_parameters + peak.unit_gradients + peak.reduction_buffers),
         "peak_bytes": round(peak.total),
         "peak": peak.to_json(),
         "collectives": sum(collective.calls for collective in collectives),
@@ -150,11 +162,13 @@ def _wrap(name: str, model: Model, choice: Choice, inputs: PlanInputs) -> dict[s
 
 def _checkpoint(inputs: PlanInputs) -> dict[str, Any]:
     """Return a checkpoint's cost, with the best interval by Daly's formula and by the simpler one of Young."""
-    checkpoint = inputs.saving.to_json() | {"stall_s": None, "interval_s": None, "young_s": None}
+    checkpoint = inputs.checkpoint_cost.to_json() | {"stall_s": None, "interval_s": None, "young_s": None}
     if inputs.failure_model is not None:
         checkpoint |= {
             "stall_s": inputs.failure_model.stall_s,
-            "interval_s": _finite(ettr.best_interval_s(inputs.failure_model, at_least_s=inputs.saving.save_s or 0.0)),
+            "interval_s": _finite(
+                ettr.best_interval_s(inputs.failure_model, at_least_s=inputs.checkpoint_cost.save_s or 0.0)
+            ),
             "young_s": _finite(ettr.young_s(inputs.failure_model.stall_s, inputs.failure_model.mttf_s)),
         }
     return checkpoint
@@ -166,16 +180,19 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
         return None
 
     # A save must end before the next one begins.
-    shortest_interval_s = inputs.saving.save_s or 0.0
+    shortest_interval_s = inputs.checkpoint_cost.save_s or 0.0
     interval = ettr.best_interval_s(failure_model, at_least_s=shortest_interval_s)
     configured = None
-    if inputs.configured_s is not None:
-        configured = {"interval_s": inputs.configured_s, "expected": ettr.ettr(inputs.configured_s, failure_model)}
+    if inputs.configured_interval_s is not None:
+        configured = {
+            "interval_s": inputs.configured_interval_s,
+            "expected": ettr.ettr(inputs.configured_interval_s, failure_model),
+        }
 
     # For comparison, the same job at the failure rates that were published for other clusters.
     published = []
     for name, rate in PUBLISHED.items():
-        other_model = replace(failure_model, failures=rate)
+        other_model = replace(failure_model, failure_rate=rate)
         best_s = ettr.best_interval_s(other_model, at_least_s=shortest_interval_s)
         expected = ettr.ettr(best_s, other_model)
         published.append(
@@ -184,7 +201,7 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
 
     return {
         "nodes": failure_model.nodes,
-        "failures_per_1000_node_days": failure_model.failures,
+        "failures_per_1000_node_days": failure_model.failure_rate,
         "mttf_s": _finite(failure_model.mttf_s),
         "detection_s": failure_model.detection_s,
         "restart_s": failure_model.restart_s,
@@ -192,7 +209,7 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
         "background_save_s": failure_model.lag_s,
         "interval_s": _finite(interval),
         "expected": ettr.ettr(interval, failure_model),
-        "closed_form": ettr.closed_form(interval, failure_model),
+        "closed_form": ettr.approximate_ettr(interval, failure_model),
         "configured": configured,
         "published": published,
         "sensitivity": ettr.sensitivity(interval, failure_model) if math.isfinite(interval) else [],
@@ -207,7 +224,7 @@ def _finite(value: float) -> float | None:
 def _notes(inputs: PlanInputs) -> list[str]:
     """List what was not estimated and which options would enable it."""
     notes = []
-    if not inputs.model.units:
+    if not inputs.model.wrap_units:
         notes.append("wrap units are unknown, so peak memory excludes gathered units: give --wrap or --layers")
     if inputs.activations is None:
         notes.append(
@@ -215,12 +232,14 @@ def _notes(inputs: PlanInputs) -> list[str]:
         )
     elif inputs.shape is not None and not inputs.shape.vocabulary and inputs.activations.source == "estimated":
         notes.append("logits are not counted: give --vocabulary")
-    if inputs.memory is None:
+    if inputs.device_memory_bytes is None:
         notes.append("cannot check whether the model fits: give --memory")
 
-    if inputs.links.intra is None or (inputs.place.nodes > 1 and inputs.links.inter is None):
+    if inputs.links.intra_node_bandwidth is None or (
+        inputs.rank_layout.nodes > 1 and inputs.links.inter_node_bandwidth is None
+    ):
         notes.append("communication time is not estimated: give --intra and --inter, or run with --measure")
-    if inputs.speed.flops is None or inputs.sequence is None:
+    if inputs.speed.peak_flops is None or inputs.sequence is None:
         notes.append("compute time is not estimated: give --flops and --sequence")
     if inputs.failure_model is None:
         notes.append(

@@ -11,13 +11,13 @@ from zrun.core.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class Strategy:
-    """Which state a strategy shards between steps. `grouped` means that it shards within subgroups of the world."""
+    """Which state a strategy shards between steps. `shards_within_groups` means that it shards within subgroups of the world."""
 
     name: str
-    optimizer: bool
-    gradients: bool
-    parameters: bool
-    grouped: bool = False
+    shards_optimizer: bool
+    shards_gradients: bool
+    shards_parameters: bool
+    shards_within_groups: bool = False
     gathers_by_unit: bool = False
     """Parameters are gathered for only one wrapped module at a time."""
 
@@ -28,14 +28,28 @@ class Strategy:
 STRATEGIES: Final = {
     strategy.name: strategy
     for strategy in (
-        Strategy("ddp", optimizer=False, gradients=False, parameters=False),
-        Strategy("zero1", optimizer=True, gradients=False, parameters=False),
-        Strategy("zero2", optimizer=True, gradients=True, parameters=False),
-        Strategy("zero3", optimizer=True, gradients=True, parameters=True, gathers_by_unit=True),
-        Strategy("fsdp-noreshard", optimizer=True, gradients=True, parameters=True),
-        Strategy("hsdp", optimizer=True, gradients=True, parameters=True, grouped=True, gathers_by_unit=True),
-        Strategy("hpz", optimizer=True, gradients=True, parameters=True, gathers_by_unit=True),
-        Strategy("mics", optimizer=True, gradients=True, parameters=True, grouped=True, gathers_by_unit=True),
+        Strategy("ddp", shards_optimizer=False, shards_gradients=False, shards_parameters=False),
+        Strategy("zero1", shards_optimizer=True, shards_gradients=False, shards_parameters=False),
+        Strategy("zero2", shards_optimizer=True, shards_gradients=True, shards_parameters=False),
+        Strategy("zero3", shards_optimizer=True, shards_gradients=True, shards_parameters=True, gathers_by_unit=True),
+        Strategy("fsdp-noreshard", shards_optimizer=True, shards_gradients=True, shards_parameters=True),
+        Strategy(
+            "hsdp",
+            shards_optimizer=True,
+            shards_gradients=True,
+            shards_parameters=True,
+            shards_within_groups=True,
+            gathers_by_unit=True,
+        ),
+        Strategy("hpz", shards_optimizer=True, shards_gradients=True, shards_parameters=True, gathers_by_unit=True),
+        Strategy(
+            "mics",
+            shards_optimizer=True,
+            shards_gradients=True,
+            shards_parameters=True,
+            shards_within_groups=True,
+            gathers_by_unit=True,
+        ),
     )
 }
 
@@ -44,12 +58,12 @@ STRATEGIES: Final = {
 class Layout:
     """The world size and the ranks per node. The ranks of a node are consecutive."""
 
-    world: int
+    world_size: int
     per_node: int
 
     @property
     def nodes(self) -> int:
-        return self.world // self.per_node
+        return self.world_size // self.per_node
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,15 +72,15 @@ class Choice:
 
     strategy: Strategy
     shard_group: int
-    secondary: int = 0
+    secondary_copy_ranks: int = 0
     """For hpz, the number of ranks that share a secondary copy of the parameters."""
 
     @property
     def label(self) -> str:
         """The row's name: `zero3`, `hsdp 8` for groups of 8, or `hpz /8` for a secondary copy over 8 ranks."""
-        if self.secondary:
-            return f"{self.strategy.name} /{self.secondary}"
-        return f"{self.strategy.name} {self.shard_group}" if self.strategy.grouped else self.strategy.name
+        if self.secondary_copy_ranks:
+            return f"{self.strategy.name} /{self.secondary_copy_ranks}"
+        return f"{self.strategy.name} {self.shard_group}" if self.strategy.shards_within_groups else self.strategy.name
 
 
 def build_layout(world: int, per_node: int) -> Layout:
@@ -83,7 +97,7 @@ def build_layout(world: int, per_node: int) -> Layout:
 
 def shard_groups(layout: Layout) -> list[int]:
     """Return the group sizes above 1 and below the world size that divide a node evenly or span whole nodes."""
-    divisors = [size for size in range(2, layout.world) if layout.world % size == 0]
+    divisors = [size for size in range(2, layout.world_size) if layout.world_size % size == 0]
     return [size for size in divisors if layout.per_node % size == 0 or size % layout.per_node == 0]
 
 
@@ -92,11 +106,11 @@ def list_choices(layout: Layout) -> list[Choice]:
     groups = shard_groups(layout)
     choices: list[Choice] = []
     for strategy in STRATEGIES.values():
-        if strategy.grouped:
+        if strategy.shards_within_groups:
             choices += [Choice(strategy, size) for size in groups]
         elif strategy.name == "hpz":
             # The secondary copy is meant to avoid traffic between nodes, so its group must fit into one node.
-            choices += [Choice(strategy, layout.world, size) for size in groups if size <= layout.per_node]
+            choices += [Choice(strategy, layout.world_size, size) for size in groups if size <= layout.per_node]
         else:
-            choices.append(Choice(strategy, layout.world if strategy.optimizer else 1))
+            choices.append(Choice(strategy, layout.world_size if strategy.shards_optimizer else 1))
     return choices

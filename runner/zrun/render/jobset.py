@@ -10,7 +10,7 @@ from zrun.render.target import RenderRequest, RenderResult
 
 def render(request: RenderRequest) -> RenderResult:
     """Return the JobSet's manifest, with hints for the user. Raises UsageError for invalid options."""
-    flags = job.options(request.options)
+    flags = job.options(request.scheduler_options)
     spec = job.job_spec(request, flags)
     manifest = {
         "apiVersion": "jobset.x-k8s.io/v1alpha2",
@@ -18,7 +18,7 @@ def render(request: RenderRequest) -> RenderResult:
         "metadata": job.metadata(jobset_name(request), flags),
         "spec": jobset_spec({"spec": spec}),
     }
-    return RenderResult(job.manifests(manifest), tuple(job.hints(request, flags, spec)))
+    return RenderResult(job.dump_manifests(manifest), tuple(job.hints(request, flags, spec)))
 
 
 def jobset_spec(template: dict[str, Any]) -> dict[str, Any]:

@@ -131,7 +131,7 @@ def secret_name(spec: JobSpec) -> str:
     return f"{dns_label(spec.name)}-secrets"
 
 
-def literal(word: str) -> str:
+def escape_dollars(word: str) -> str:
     """Escape `$`, since Kubernetes expands variables in commands."""
     return word.replace("$", "$$")
 
@@ -147,7 +147,7 @@ def _container(spec: JobSpec, cluster: ClusterConfig, options: list[str]) -> dic
     return {
         "name": CONTAINER,
         "image": cluster.image,
-        "command": [*launch, "--run-dir", "/runs", *map(literal, options)],
+        "command": [*launch, "--run-dir", "/runs", *map(escape_dollars, options)],
         "resources": _resources(spec),
         "securityContext": {
             "allowPrivilegeEscalation": False,

@@ -43,7 +43,7 @@ def render(request: RenderRequest) -> RenderResult:
     """Return the batch script, with hints for the user. Raises UsageError for options that contradict the job file."""
     spec = request.spec
     # The user's options come from the job file, and from after `--` on the command line.
-    flags = job_options(spec) | parse_flags(request.options)
+    flags = job_options(spec) | parse_flags(request.scheduler_options)
     hints: list[str] = []
     no_kill = wants_no_kill(spec, flags, hints)
     agent_options = options_for_agents(request, flags, hints)
@@ -77,12 +77,12 @@ def _quoted(value: str) -> str:
 
 def _body(request: RenderRequest, agent_options: list[str]) -> str:
     """Return the commands of the batch script, which run `zrun launch` and requeue the job."""
-    launch = f"{shlex.quote(request.zrun)} launch --on slurm"
+    launch = f"{shlex.quote(request.zrun_command)} launch --on slurm"
     script_arguments = ["--", *request.without_secrets(request.arguments)] if request.arguments else []
     redirections, documents = _here_documents(request)
-    # `request.again` has the options that are passed on to `zrun launch`, such as --set.
+    # `request.forwarded_options` has the options that are passed on to `zrun launch`, such as --set.
     words = [
-        shlex.join(request.without_secrets(request.again)),
+        shlex.join(request.without_secrets(request.forwarded_options)),
         *redirections,
         shlex.join([str(request.file), *script_arguments]),
     ]

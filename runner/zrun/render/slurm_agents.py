@@ -71,8 +71,8 @@ def _enroot_name(image: str) -> str:
 
 def _folders(request: RenderRequest) -> list[Path]:
     """Return the outermost of the directories that a container needs: the job file's, the script's and the runs'."""
-    # `request.again` has the words that are passed on to `zrun launch`.
-    runs = (Path(value) for option, value in pairwise(request.again) if option == "--run-dir")
+    # `request.forwarded_options` has the words that are passed on to `zrun launch`.
+    runs = (Path(value) for option, value in pairwise(request.forwarded_options) if option == "--run-dir")
     needed = {request.file.parent, Path(request.spec.workdir), *runs}
     needed = {path for path in needed if path.is_absolute() and path.name}  # `/` has no name, and is never mounted
     return sorted(path for path in needed if needed.isdisjoint(path.parents))

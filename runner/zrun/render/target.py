@@ -23,13 +23,13 @@ class RenderRequest:
     spec: JobSpec
     file: Path
     """The job file, absolute."""
-    zrun: str
+    zrun_command: str
     """The zrun command of this installation, absolute where it is known."""
-    again: tuple[str, ...] = ()
+    forwarded_options: tuple[str, ...] = ()
     """Options to forward to `zrun launch`, such as --set and -e."""
     arguments: tuple[str, ...] = ()
     """More arguments for the script."""
-    options: tuple[str, ...] = ()
+    scheduler_options: tuple[str, ...] = ()
     """Scheduler options, given after `--`."""
     text: str = ""
     """The job file's content, which a batch script carries."""

@@ -15,7 +15,7 @@ STEP: Final = "trainer.kubeflow.org/trainjob-ancestor-step"
 
 def render(request: RenderRequest) -> RenderResult:
     """Return the manifests of the runtime and the TrainJob, with hints. Raises UsageError for unknown options."""
-    flags = job.options(request.options)
+    flags = job.options(request.scheduler_options)
     name = jobset.jobset_name(request)
     indexed_job = job.job_spec(request, flags)
     spec = jobset.jobset_spec({"metadata": {"labels": {STEP: "trainer"}}, "spec": indexed_job})
@@ -41,4 +41,4 @@ def render(request: RenderRequest) -> RenderResult:
             "trainer": trainer,
         },
     }
-    return RenderResult(job.manifests(runtime, train_job), tuple(job.hints(request, flags, indexed_job)))
+    return RenderResult(job.dump_manifests(runtime, train_job), tuple(job.hints(request, flags, indexed_job)))

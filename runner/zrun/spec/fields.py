@@ -18,7 +18,7 @@ from zrun.spec import job
 from zrun.spec.field_types.bad_loss import ON_BAD_LOSS
 from zrun.spec.field_types.block import Block, Field
 from zrun.spec.field_types.command import Arguments, Commands, RunLine
-from zrun.spec.field_types.kinds import BAD, ListOf, ScalarKind, choice, explicit, find_word, or_word
+from zrun.spec.field_types.kinds import BAD, ListOf, ScalarKind, choice, find_word, or_word, with_explicit_flag
 from zrun.spec.field_types.sbatch import SbatchOptions
 from zrun.spec.field_types.values import (
     ATTRIBUTE_NAMES,
@@ -50,7 +50,7 @@ from zrun.spec.field_types.values import (
     VARIABLE,
     duration,
     number,
-    unset,
+    omitted_if_none,
 )
 from zrun.spec.plan import PLAN
 from zrun.spec.syntax.nodes import Node
@@ -64,15 +64,17 @@ class Match(Block):
         super().__init__(
             job.Rule,
             (
-                Field("exit_code", unset(number("an exit code, 1 to 255", 1, 255)), "The rank's exit code."),
-                Field("signal", unset(SIGNAL), "The signal that killed the rank."),
+                Field("exit_code", omitted_if_none(number("an exit code, 1 to 255", 1, 255)), "The rank's exit code."),
+                Field("signal", omitted_if_none(SIGNAL), "The signal that killed the rank."),
                 Field(
                     "class",
-                    unset(FAULT),
+                    omitted_if_none(FAULT),
                     "The incident's class (docs/reference/faults.md#classes-and-budgets).",
                     ("fault",),
                 ),
-                Field("regex", unset(REGEX), "A pattern to search for in the exception and the last log lines."),
+                Field(
+                    "regex", omitted_if_none(REGEX), "A pattern to search for in the exception and the last log lines."
+                ),
             ),
             "one of exit_code, signal, class, regex",
         )
@@ -86,7 +88,7 @@ class Match(Block):
             how_many = "none" if not values else "several"
             hint = "write one rule per condition" if values else "for example {exit_code: 75}"
             return self.reject(node, f"{path}: exactly one condition is required, found {how_many}", problems, hint)
-        return tuple(values.get(field.targets[0]) for field in self.fields)
+        return tuple(values.get(field.attribute_names[0]) for field in self.fields)
 
     def show(self, value: Any) -> Any:
         """Turn the tuple back into its mapping."""
@@ -110,27 +112,31 @@ STANDBY: Final = Block(
 RESOURCES: Final = Block(
     job.Resources,
     (
-        Field("gpus", unset(number("a number of GPUs", at_most=1024)), "The number of GPUs that each node must have."),
+        Field(
+            "gpus",
+            omitted_if_none(number("a number of GPUs", at_most=1024)),
+            "The number of GPUs that each node must have.",
+        ),
         Field(
             "cpus",
-            unset(number("a number of CPUs", at_most=65536)),
+            omitted_if_none(number("a number of CPUs", at_most=65536)),
             "The number of CPUs per node to request from Slurm or Kubernetes.",
         ),
-        Field("memory", unset(SIZE), "The memory that each node must have."),
-        Field("shm", unset(SIZE), "The free space that each node must have in /dev/shm."),
-        Field("disk", unset(SIZE), "The free space that each node must have in the run directory."),
+        Field("memory", omitted_if_none(SIZE), "The memory that each node must have."),
+        Field("shm", omitted_if_none(SIZE), "The free space that each node must have in /dev/shm."),
+        Field("disk", omitted_if_none(SIZE), "The free space that each node must have in the run directory."),
     ),
 )
 
 SLURM: Final = Block(
     job.Slurm,
     (
-        Field("partition", unset(TEXT), "The value of sbatch's --partition."),
-        Field("account", unset(TEXT), "The value of sbatch's --account."),
-        Field("qos", unset(TEXT), "The value of sbatch's --qos."),
+        Field("partition", omitted_if_none(TEXT), "The value of sbatch's --partition."),
+        Field("account", omitted_if_none(TEXT), "The value of sbatch's --account."),
+        Field("qos", omitted_if_none(TEXT), "The value of sbatch's --qos."),
         Field(
             "time",
-            unset(or_word(duration(), "unlimited", 0.0)),
+            omitted_if_none(or_word(duration(), "unlimited", 0.0)),
             "The time limit of each allocation, which is sbatch's --time. Near the limit, the job saves and is "
             "requeued.",
         ),
@@ -351,7 +357,7 @@ KEEP: Final = Block(
     (
         Field(
             "last",
-            explicit(number("a number of checkpoints", 1, 1_000_000), job.Keep().last),
+            with_explicit_flag(number("a number of checkpoints", 1, 1_000_000), job.Keep().last),
             "How many of the newest checkpoints to keep. The default is 3 with `Session`. Otherwise zrun keeps 1, and "
             "deletes it when the job has succeeded.",
             ("last", "last_explicit"),
@@ -470,7 +476,7 @@ _DEVICES: Final = ("auto", "gpu", "cpu")
 _PROCESSES: Final = ScalarKind(
     expects=_COUNT.expects,
     parse=lambda text: find_word(text, _DEVICES) or _COUNT.parse(text),
-    form={"anyOf": [_COUNT.form, choice(*_DEVICES).form]},  # its JSON schema
+    json_schema={"anyOf": [_COUNT.json_schema, choice(*_DEVICES).json_schema]},  # its JSON schema
     write=lambda value: value,
 )
 
@@ -518,7 +524,7 @@ JOB: Final = Block(
         ),
         Field(
             "python",
-            unset(PATH),
+            omitted_if_none(PATH),
             "The ranks' interpreter. A path that contains / is relative to `workdir`. The default is the Python that "
             "`setup` activates, or else the one that runs zrun. If pipx or `uv tool` has installed zrun, the Python "
             "on PATH takes the place of zrun's.",
@@ -543,7 +549,7 @@ JOB: Final = Block(
         ),
         Field(
             "seed",
-            explicit(number("a whole number, 0 or more"), 0),
+            with_explicit_flag(number("a whole number, 0 or more"), 0),
             "The seed for Python, NumPy, torch and the order of the samples, which the ranks get as ZRUN_SEED. Python "
             "and NumPy get a different seed on each rank. Without this field, a script that uses zrun's API gets 0, "
             "and any other script gets a seed for each job and rank.",
@@ -569,7 +575,7 @@ JOB: Final = Block(
         Field("standby", STANDBY, "The processes that wait to become the next attempt's ranks."),
         Field("resources", RESOURCES, "The requirements that zrun checks on each node before the job starts."),
         Field("placement", PLACEMENT, "The choice of nodes."),
-        Field("image", unset(TEXT), "The container image, on Kubernetes and on Slurm with pyxis."),
+        Field("image", omitted_if_none(TEXT), "The container image, on Kubernetes and on Slurm with pyxis."),
         Field("slurm", SLURM, "What the job requests from Slurm."),
         Field("watchdog", WATCHDOG, "The detection of hangs."),
         Field("restart", RESTART, "The restart policy."),

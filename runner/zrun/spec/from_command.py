@@ -13,7 +13,7 @@ from typing import Any
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.spec.fields import JOB
-from zrun.spec.launchers.translate import is_tool, translate
+from zrun.spec.launchers.translate import translate, translates_to_installed_program
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.load import load_command
 from zrun.spec.syntax.problem import Wrong
@@ -36,8 +36,10 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
         translation = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
         translation.for_other_nodes = True  # the file must not depend on this machine's GPUs
         # A *tool* is an installed program without a launcher in front. It may start ranks itself, so it runs once per
-        # node. `is_tool` changes the Translation that it examines, so it gets a copy.
-        translation.once_per_node = is_tool(replace(translation, run=list(translation.run), settings={}, notices=[]))
+        # node. `translates_to_installed_program` changes the Translation that it examines, so it gets a copy.
+        translation.once_per_node = translates_to_installed_program(
+            replace(translation, run=list(translation.run), settings={}, notices=[])
+        )
         translate(translation)
     except Wrong as wrong:
         raise UsageError(wrong.message, wrong.suggestion) from None

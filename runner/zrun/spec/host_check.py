@@ -190,7 +190,7 @@ def _has_supported_torch() -> bool:
         version = runpy.run_path(str(Path(torch_spec.origin).with_name("version.py")))["__version__"]
     except Exception:  # the probe decides then
         return False
-    return not support.older(version, support.MIN_TORCH)
+    return not support.is_older_version(version, support.MIN_TORCH)
 
 
 def _describe_problem(version: str, torch: str) -> str:

@@ -336,16 +336,16 @@ class JobSpec(_Data, frozen=True):
         return ["-m", "zrun.worker.exec_program", *self.run] if execute else self.run
 
     @property
-    def may_launch(self) -> bool:
+    def may_run_own_launcher(self) -> bool:
         """Whether `run` may start ranks through a launcher of its own, since the job does not ask for several."""
-        return self.once_per_node or (self.nproc_per_node in (1, "auto") and not self.joins_tasks)
+        return self.once_per_node or (self.nproc_per_node in (1, "auto") and not self.nodes_are_srun_tasks)
 
     @property
     def is_task(self) -> bool:
         return self.torchrun is not None and self.torchrun.is_task
 
     @property
-    def joins_tasks(self) -> bool:
+    def nodes_are_srun_tasks(self) -> bool:
         """Whether each node is one task of an srun step, with one rank that gets none of torchrun's variables."""
         return self.is_task and not self.once_per_node
 

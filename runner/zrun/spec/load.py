@@ -86,7 +86,7 @@ def load_job(
     redactor = Redactor(caller.get(name, "") for name in secrets)  # keeps the secrets' values out of all messages
 
     def notify_safely(text: str) -> None:
-        notify(redactor.shortened(text))
+        notify(redactor.redact_around_ellipses(text))
 
     root, job_environment = expand_variables(root, caller, env_options, notify_safely, problems)
     root = translate_run(root, folder, job_environment, notify_safely, problems)
@@ -121,14 +121,17 @@ def load_command(
         raise _to_error("command line", problems, redactor)
 
     spec = hide_secrets(spec, command.environment)
-    command.notices = [*map(redactor.shortened, command.notices), *describe_exposed(spec, command.environment)]
+    command.notices = [
+        *map(redactor.redact_around_ellipses, command.notices),
+        *describe_exposed(spec, command.environment),
+    ]
     return spec
 
 
 def _to_error(path: Path | str, problems: Problems, redactor: Redactor) -> SpecError:
     count = problems.count
     message = f"{path}: {count} error{'' if count == 1 else 's'}"
-    rendered = tuple(map(redactor.shortened, problems.rendered()))
+    rendered = tuple(map(redactor.redact_around_ellipses, problems.rendered()))
     return SpecError(message, "`zrun schema` prints every field with its default", rendered)
 
 

@@ -8,7 +8,7 @@ from zrun.spec import job
 from zrun.spec.field_types import units
 from zrun.spec.field_types.block import Block, Field
 from zrun.spec.field_types.kinds import BAD, ScalarKind, choice, find_word
-from zrun.spec.field_types.values import BOOLEAN, SIZE, TEXT, duration, number, unset
+from zrun.spec.field_types.values import BOOLEAN, SIZE, TEXT, duration, number, omitted_if_none
 from zrun.spec.syntax.nodes import MappingNode, Scalar
 from zrun.spec.syntax.problem import Problems, Source, Span, Wrong, quoted
 
@@ -103,28 +103,34 @@ def _show_decimal(value: float) -> str:
     return f"{value:.12f}".rstrip("0").rstrip(".")
 
 
-# ScalarKind takes what an error says is expected, the parser, the JSON schema and the writer. `unset` makes a type
+# ScalarKind takes what an error says is expected, the parser, the JSON schema and the writer. `omitted_if_none` makes a type
 # optional: the value None is left out when the job is written.
-COUNT: Final = unset(ScalarKind("a count such as 27B or 350M", count, {"type": ["string", "integer"]}, _show_count))
-RATE: Final = unset(ScalarKind("a rate such as 450GB/s, or in bits 400Gb/s", rate, {"type": "string"}, _show_rate))
-FLOPS: Final = unset(ScalarKind("operations per second, such as 989T", _flops, {"type": "string"}, _show_flops))
-SHARE: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _fraction, _TEXT_FORM, _show_decimal))
-MFU: Final = unset(ScalarKind("a fraction such as 40% or 0.4", _positive_fraction, _TEXT_FORM, _show_decimal))
-FAILURES: Final = unset(
+COUNT: Final = omitted_if_none(
+    ScalarKind("a count such as 27B or 350M", count, {"type": ["string", "integer"]}, _show_count)
+)
+RATE: Final = omitted_if_none(
+    ScalarKind("a rate such as 450GB/s, or in bits 400Gb/s", rate, {"type": "string"}, _show_rate)
+)
+FLOPS: Final = omitted_if_none(
+    ScalarKind("operations per second, such as 989T", _flops, {"type": "string"}, _show_flops)
+)
+SHARE: Final = omitted_if_none(ScalarKind("a fraction such as 40% or 0.4", _fraction, _TEXT_FORM, _show_decimal))
+MFU: Final = omitted_if_none(ScalarKind("a fraction such as 40% or 0.4", _positive_fraction, _TEXT_FORM, _show_decimal))
+FAILURES: Final = omitted_if_none(
     ScalarKind(f"failures per 1000 node-days, or {' | '.join(PUBLISHED)}", _failures, _TEXT_FORM, _show_decimal)
 )
-_BYTES: Final = unset(SIZE)
-_DURATION: Final = unset(duration(above_zero=False))
-_WORDS: Final = unset(TEXT)
-_FLAG: Final = unset(BOOLEAN)
+_BYTES: Final = omitted_if_none(SIZE)
+_DURATION: Final = omitted_if_none(duration(above_zero=False))
+_WORDS: Final = omitted_if_none(TEXT)
+_FLAG: Final = omitted_if_none(BOOLEAN)
 
 
 def _number(what: str, most: int = 10**7) -> ScalarKind:
-    return unset(number(what, 1, most))
+    return omitted_if_none(number(what, 1, most))
 
 
 def _word(*words: str) -> ScalarKind:
-    return unset(choice(*words))
+    return omitted_if_none(choice(*words))
 
 
 PLAN: Final = Block(
@@ -147,7 +153,7 @@ PLAN: Final = Block(
         Field("layers", _number("a number of layers"), "number of layers in the model"),
         Field(
             "deltanet_layers",
-            unset(number("a number of layers", 0, 10**7)),
+            omitted_if_none(number("a number of layers", 0, 10**7)),
             "number of layers that use Gated DeltaNet instead of attention (default: 0)",
         ),
         Field("hidden", _number("a width"), "hidden size of the model"),

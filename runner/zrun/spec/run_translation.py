@@ -36,7 +36,7 @@ def translate_run(
             workdir,
             environment,
             str(workdir / python) if "/" in python else python,
-            execute=text_of(root.get("launcher")).lower() == "exec",
+            is_executable=text_of(root.get("launcher")).lower() == "exec",
             once_per_node=_is_true(root, "once_per_node"),
         )
         translate(translation)  # fills in its `run`, `settings` and `notices`

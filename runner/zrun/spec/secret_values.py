@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from zrun.core.resume_advice import TYPED
 from zrun.core.strings.redact import Redactor
-from zrun.core.strings.secret_references import hide, hide_variables, hide_words
+from zrun.core.strings.secret_references import hide_variables, hide_words, replace_secrets_with_references
 from zrun.spec.job import JobSpec, spec_to_dict
 
 
@@ -26,7 +26,7 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
 
     # The option TYPED holds the command as the user typed it. It is dropped if it contains a secret.
     form = spec.torchrun
-    if form is not None and Redactor(secrets.values()).finds(form.options.get(TYPED, "")):
+    if form is not None and Redactor(secrets.values()).finds_secret_in(form.options.get(TYPED, "")):
         form = replace(form, options={name: value for name, value in form.options.items() if name != TYPED})
 
     program = _count_program_words(spec.run)
@@ -34,7 +34,7 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
         spec,
         run=[*spec.run[:program], *hide_words(spec.run[program:], secrets)],
         env=hide_variables(spec.env, secrets),
-        setup=spec.setup and hide(spec.setup, secrets),
+        setup=spec.setup and replace_secrets_with_references(spec.setup, secrets),
         restart=replace(spec.restart, args=hide_words(spec.restart.args, secrets)),
         torchrun=form,
     )
@@ -46,7 +46,7 @@ def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[st
     fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults.get(field)}
     for name in spec.secret_names:
         redactor = Redactor([variables.get(name, "")])
-        if exposed_fields := [field for field, value in fields.items() if redactor.finds(json.dumps(value))]:
+        if exposed_fields := [field for field, value in fields.items() if redactor.finds_secret_in(json.dumps(value))]:
             yield (
                 f"warning: the value of the secret {name} will be stored with the run, in {', '.join(exposed_fields)}; "
                 "have the script read it from the environment"

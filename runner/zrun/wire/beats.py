@@ -4,7 +4,7 @@ Every frame carries both, so a lost frame is harmless. The coordinator compares 
 previous frame and can almost always skip decoding them. Field order is part of the protocol.
 
 The agent calls `split_report`. The coordinator calls `decode_report` if the stable part has changed. Otherwise it keeps
-the Beat packed until it needs `rows_in` (the status of a job's ranks) or `join` (the whole report). A Beat is not a
+the Beat packed until it needs `rows_in` (the status of a job's ranks) or `apply_beat` (the whole report). A Beat is not a
 rank's heartbeat block. Its fields are copies of those in report.py, which explains them.
 """
 
@@ -102,7 +102,7 @@ def split_report(report: NodeReport) -> tuple[bytes, bytes]:
 
 def decode_report(stable: bytes, beat: bytes) -> NodeReport:
     """Decode both parts into a report. Raises msgspec errors for invalid bytes."""
-    return join(_report_decoder.decode(stable), unpack(beat))
+    return apply_beat(_report_decoder.decode(stable), unpack(beat))
 
 
 def pack(beat: Beat) -> bytes:
@@ -120,7 +120,7 @@ def rows_in(beat: bytes, job: str) -> bytes | None:
     return job_rows.rows if job_rows is not None else None
 
 
-def join(stable: NodeReport, beat: Beat) -> NodeReport:
+def apply_beat(stable: NodeReport, beat: Beat) -> NodeReport:
     """Apply a heartbeat to any report with the same stable part. Jobs absent from that report are ignored."""
     replace = msgspec.structs.replace
     jobs = dict(stable.jobs)

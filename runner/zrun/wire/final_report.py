@@ -8,13 +8,13 @@ import msgspec
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
-from zrun.core.strings.text import encodable, limit_integers
+from zrun.core.strings.text import escape_surrogates, limit_integers
 from zrun.wire.report import Doing, JobReport
 
 
 def write_final_report(folder: RunFolder, node: str, boot: str, report: JobReport) -> None:
     """Store the report, with the `boot` id of the agent that has made it. Raises OSError."""
-    plain = limit_integers(encodable(msgspec.to_builtins(report, builtin_types=(bytes,))))
+    plain = limit_integers(escape_surrogates(msgspec.to_builtins(report, builtin_types=(bytes,))))
     write_bytes(_path(folder, node, report.attempt), msgspec.msgpack.encode((boot, plain)))
 
 

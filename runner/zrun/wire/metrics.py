@@ -106,7 +106,7 @@ def with_course(known: BadLoss, course: LossCourse | None) -> BadLoss:
     return msgspec.structs.replace(known, course=course if known.course is None else known.course.followed_by(course))
 
 
-def is_news(loss: BadLoss, known: BadLoss | None) -> bool:
+def is_worth_reporting(loss: BadLoss, known: BadLoss | None) -> bool:
     """Whether `loss` is worth reporting after the `known` one.
 
     Other ranks and later attempts see the same divergence again. So a loss is news only if it has stayed non-finite,

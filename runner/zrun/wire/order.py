@@ -93,11 +93,11 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The user has resumed the job after it failed, so edits to its code are expected."""
 
     @property
-    def uneven(self) -> bool:
+    def has_uneven_nodes(self) -> bool:
         """Whether the nodes have different numbers of ranks. Only then is `Peer.nproc` set."""
         return bool(self.peers and self.peers[0].nproc)
 
-    def siblings(self) -> list[int]:
+    def same_host_node_ranks(self) -> list[int]:
         """Return the node ranks of the other nodes on this node's host."""
         host = self.peers[self.node_rank].host if self.node_rank < len(self.peers) else ""
         if not host:
@@ -106,7 +106,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
 
     def ranks_of(self, node_rank: int, nproc: int) -> range:
         """Return a node's global ranks. `nproc` is the number of ranks on this node."""
-        if not self.uneven:
+        if not self.has_uneven_nodes:
             return range(node_rank * nproc, (node_rank + 1) * nproc)
         first = sum(peer.nproc for peer in self.peers[:node_rank])
         return range(first, first + self.peers[node_rank].nproc)
@@ -256,7 +256,7 @@ class PeerLists:
     def __init__(self) -> None:
         self._last: dict[str, list[Peer]] = {}
 
-    def shorten(self, order: Order) -> Order:
+    def omit_unchanged(self, order: Order) -> Order:
         """In the coordinator: empty the lists that the previous order had too."""
         previous = self._last
         self._last = self._lists_in(order)

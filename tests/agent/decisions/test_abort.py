@@ -12,7 +12,7 @@ from zrun.wire.order import End
 
 def show(play, flags, beat_age=0.0):
     return play.say(
-        HeartbeatsRead({rank: heartbeat(rank, flags=flags, beat_at=play.now - beat_age) for rank in (0, 1)})
+        HeartbeatsRead({rank: heartbeat(rank, flags=flags, watcher_ran_at=play.now - beat_age) for rank in (0, 1)})
     )
 
 

@@ -14,7 +14,7 @@ from zrun.wire.report import Doing
 @pytest.mark.parametrize(("phase", "completed"), [(Phase.STEP, None), (Phase.EVAL, 3), (Phase.OWN, 3)])
 def test_a_failure_outside_the_steps_names_the_last_completed_one(phase: Phase, completed: int | None) -> None:
     play = Play().running()
-    play.say(e.HeartbeatsRead({0: heartbeat(0, phase=phase, step=3, completed=3)}), exited(0, 1))
+    play.say(e.HeartbeatsRead({0: heartbeat(0, phase=phase, step=3, completed_step=3)}), exited(0, 1))
     assert [failure.completed_step for failure in play.machine.state.failures()] == [completed]
 
 
@@ -43,7 +43,7 @@ def test_an_exit_is_not_early_while_no_rank_is_in_a_collective(left: dict[str, A
 
 def test_an_announced_next_step_is_not_ahead_of_the_exited_rank() -> None:
     play = Play().running()
-    ended, stays = {"step": 180, "completed": 180, "flags": Flag.FINISHED}, {"step": 181, "completed": 180}
+    ended, stays = {"step": 180, "completed_step": 180, "flags": Flag.FINISHED}, {"step": 181, "completed_step": 180}
     play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag(0), **stays), 1: heartbeat(1, **ended)}), exited(1, 0))
     play.at(play.now + 20.0)
     assert play.kinds() == []
@@ -54,7 +54,7 @@ def test_an_exit_is_early_once_another_rank_stays_in_a_collective() -> None:
     flags = Flag.RECORDER | Flag.FINISHED
     play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.RECORDER), 1: heartbeat(1, flags=flags)}), exited(1, 0))
     play.at(play.now + 100.0)
-    inside = {"coll_seq": 9, "coll_done": 8, "coll_entered_at": play.now}
+    inside = {"collectives_entered": 9, "collectives_finished": 8, "coll_entered_at": play.now}
     play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.RECORDER, **inside), 1: heartbeat(1, flags=flags)}))
     play.at(play.now + 4.0)
     assert play.kinds() == []

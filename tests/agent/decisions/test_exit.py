@@ -63,7 +63,7 @@ def test_it_waits_only_while_that_rank_works_and_not_for_long(worked_s: float, w
 
 
 def saving(play: Play, flags: Flag = Flag.SAVING, **fields: float) -> list[a.NodeAction]:
-    return play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags, **({"beat_at": play.now} | fields))}))
+    return play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags, **({"watcher_ran_at": play.now} | fields))}))
 
 
 @pytest.mark.parametrize("end", ["done", "collective", "frozen", "endless"])
@@ -77,7 +77,9 @@ def test_a_healthy_rank_may_finish_its_save(end: str) -> None:
     if end in ("frozen", "endless"):
         assert kills(play.at(play.now + (11 if end == "frozen" else 7)))
     else:
-        assert kills(saving(play, Flag(0)) if end == "done" else saving(play, coll_seq=9, coll_done=8))
+        assert kills(
+            saving(play, Flag(0)) if end == "done" else saving(play, collectives_entered=9, collectives_finished=8)
+        )
 
 
 def test_an_immediate_stop_does_not_wait_for_it() -> None:

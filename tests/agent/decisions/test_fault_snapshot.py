@@ -26,11 +26,13 @@ def able() -> Play:
 
 def beat(play: Play, *ranks: int) -> None:
     for rank in ranks or (0, 1):
-        play.say(e.HeartbeatsRead({rank: replace(heartbeat(rank), beat_at=play.now)}))
+        play.say(e.HeartbeatsRead({rank: replace(heartbeat(rank), watcher_ran_at=play.now)}))
 
 
 def asked(out: list[a.NodeAction]) -> int:
-    return sum(isinstance(action, a.WriteControlBlocks) and action.ask.kind == StopKind.HOLD for action in out)
+    return sum(
+        isinstance(action, a.WriteControlBlocks) and action.stop_proposal.kind == StopKind.HOLD for action in out
+    )
 
 
 def test_survivors_are_asked_once_and_ended_only_when_they_have_answered() -> None:

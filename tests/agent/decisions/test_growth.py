@@ -44,7 +44,7 @@ def test_one_warning_comes_halfway_with_the_process_the_rate_and_the_time_left()
     [(at, growth)] = warnings.items()
     assert at == pytest.approx(250, abs=10)
     assert growth.left_s == pytest.approx(500 - at, rel=0.05)
-    assert growth.forecast().startswith(
+    assert growth.describe_forecast().startswith(
         "the number of open files of rank 1 (pid 77) grows by 120 per minute, and at this rate reaches the limit of "
         "1,024 (ulimit -n) in about 4m"
     )

@@ -14,7 +14,7 @@ def asked_at(watch, ranks_at, until=200, since=0):
 def test_idle_ranks_are_named_once_and_withdrawn_when_the_steps_begin():
     watch = IdleStart()
     assert asked_at(watch, lambda _: IDLE) == [(IDLE_S, [0, 1])]
-    watch.name({0: "train.py:7", 1: "train.py:7"})
+    watch.create_finding({0: "train.py:7", 1: "train.py:7"})
     (finding,) = watch.findings
     assert (finding.text, finding.over) == (
         "before the first step, ranks 0-1 have been idle for 45 s at train.py:7",
@@ -45,5 +45,5 @@ def test_a_start_that_moves_is_not_reported(ranks_at):
 def test_stacks_that_arrive_after_the_ranks_have_moved_are_dropped():
     watch = IdleStart()
     asked_at(watch, lambda now: IDLE if now <= IDLE_S else [])
-    watch.name({0: "train.py:7"})
+    watch.create_finding({0: "train.py:7"})
     assert watch.findings == []

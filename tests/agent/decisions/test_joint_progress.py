@@ -10,7 +10,7 @@ from zrun.agent.decisions.partition import Connectivity, PartitionDetector, repo
 
 
 def rank(entered, done, group=1, op="all_reduce"):
-    fields = {"coll_seq": entered, "coll_done": done, "coll_group": group, "coll_op": op}
+    fields = {"collectives_entered": entered, "collectives_finished": done, "coll_group": group, "coll_op": op}
     return [
         SimpleNamespace(rank=0, whole_groups={1}, heartbeat=SimpleNamespace(coll_entered_at=10.0 * entered, **fields))
     ]
@@ -37,10 +37,10 @@ def test_joint_progress_renews_a_shared_lease_but_not_a_strict_one():
     reach = PartitionDetector(0.0)
     for tick in range(401):
         reach.tick(tick / 2)
-    assert reach.assess("toy", ["b"], 60.0, joint_at=150.0).reading is Connectivity.TRAINING
+    assert reach.assess("toy", ["b"], 60.0, joint_at=150.0).connectivity is Connectivity.TRAINING
     assert reach.lease_began("toy", ["b"], 60.0, joint_at=150.0) == 150.0
-    assert reach.assess("toy", ["b"], 60.0, joint_at=148.0).reading is Connectivity.CUT_OFF
-    assert reach.assess("toy", [], 60.0, joint_at=200.0).reading is Connectivity.CUT_OFF
+    assert reach.assess("toy", ["b"], 60.0, joint_at=148.0).connectivity is Connectivity.CUT_OFF
+    assert reach.assess("toy", [], 60.0, joint_at=200.0).connectivity is Connectivity.CUT_OFF
     assert reach.lease_began("toy", [], 60.0, joint_at=200.0) == 0.0
 
 

@@ -54,9 +54,9 @@ def test_other_ranks_do_not_wait_for_the_final_error_report() -> None:
     play = Play().running()
     play.say(note("last-words"), note("leaving"))
     play.at(play.now + 0.3)
-    assert not play.machine.state.settled
+    assert not play.machine.state.are_failures_settled
     play.at(play.now + 0.2)
-    assert play.machine.state.settled
+    assert play.machine.state.are_failures_settled
 
 
 def test_a_rank_that_may_still_catch_its_exception_has_not_failed() -> None:
@@ -184,8 +184,8 @@ def handling(collectives: int) -> Play:
     play = Play().running()
     play.say(note("last-words", step=0), note("leaving"), note("caught"))
     play.say(
-        e.HeartbeatsRead({1: heartbeat(1, step=0, coll_done=2)}),
-        e.HeartbeatsRead({1: heartbeat(1, step=0, coll_done=2 + collectives)}),
+        e.HeartbeatsRead({1: heartbeat(1, step=0, collectives_finished=2)}),
+        e.HeartbeatsRead({1: heartbeat(1, step=0, collectives_finished=2 + collectives)}),
     )
     return play
 

@@ -26,7 +26,7 @@ def decide(
 def test_with_room_for_everything_nothing_is_given_up():
     limits = decide(MemoryBudget(), 50, FULL)
     assert (limits.given_up, limits.why) == ((), "")
-    assert all(limits.allowed[use] > held * GB for use, held in FULL.items())
+    assert all(limits.allowed_bytes[use] > held * GB for use, held in FULL.items())
 
 
 def test_growing_training_takes_the_mirrors_then_the_standbys_then_the_snapshots():
@@ -51,22 +51,22 @@ def test_if_what_was_given_up_is_not_being_freed_the_next_use_goes():
 
 def test_mirrors_leave_room_for_the_second_snapshot():
     limits = decide(MemoryBudget(), 20, {Use.SNAPSHOTS: 100}, size=340)
-    assert limits.allowed[Use.SNAPSHOTS] >= 200 * GB
-    assert limits.allowed[Use.MIRRORS] < 20 * GB
+    assert limits.allowed_bytes[Use.SNAPSHOTS] >= 200 * GB
+    assert limits.allowed_bytes[Use.MIRRORS] < 20 * GB
 
 
 def test_every_use_leaves_room_for_a_consolidated_copy_of_a_state_that_is_sharded_over_nodes():
     budget = MemoryBudget()
     unaware = budget.decide(Reading(900 * GB, 1000 * GB, {}), 0)
-    assert (unaware.allowed[Use.SNAPSHOTS], unaware.for_state) == (600 * GB, 284 * GB)
+    assert (unaware.allowed_bytes[Use.SNAPSHOTS], unaware.max_save_bytes) == (600 * GB, 284 * GB)
     limits = budget.decide(Reading(900 * GB, 1000 * GB, {}, state=800 * GB), 0)
-    assert set(limits.allowed.values()) == {84 * GB}
+    assert set(limits.allowed_bytes.values()) == {84 * GB}
     assert budget.decide(Reading(900 * GB, 1000 * GB, {}), 0) == limits, "a restart forgot the state's size"
 
 
 def test_on_a_small_node_it_leaves_what_a_script_can_allocate_between_two_readings():
     limits = MemoryBudget().decide(Reading(1700 << 20, 2640 << 20, {}), 0)
-    assert set(limits.allowed.values()) == {0}
+    assert set(limits.allowed_bytes.values()) == {0}
 
 
 def test_what_outlives_the_ranks_leaves_room_for_their_next_setup():
@@ -83,7 +83,7 @@ def test_what_outlives_the_ranks_leaves_room_for_their_next_setup():
     assert tight.given_up == (Use.SNAPSHOTS, Use.MIRRORS)
     assert tight.why == "a restart needs 901120 MiB of host memory for the script's set-up"
     fresh = with_peak(110, {})
-    assert fresh.allowed[Use.SNAPSHOTS] < 100 * GB < fresh.allowed[Use.STAGING]
+    assert fresh.allowed_bytes[Use.SNAPSHOTS] < 100 * GB < fresh.allowed_bytes[Use.STAGING]
 
 
 def test_the_memory_of_dying_ranks_does_not_cost_the_snapshots_that_the_restart_needs():
@@ -98,14 +98,14 @@ def test_after_an_oom_everything_goes_unless_it_is_too_small_to_matter():
     budget.after_oom = True
     limits = decide(budget, None, FULL | {Use.STAGING: 1})
     assert limits.given_up == (Use.SNAPSHOTS, Use.STANDBYS, Use.MIRRORS)
-    assert set(decide(budget, 50, {}).allowed.values()) == {3 * GB}
+    assert set(decide(budget, 50, {}).allowed_bytes.values()) == {3 * GB}
 
 
 def test_what_was_given_up_does_not_come_back_right_after_a_spike():
     budget, without = MemoryBudget(), FULL | {Use.MIRRORS: 0}
     assert decide(budget, 50, FULL, others=530).given_up == (Use.MIRRORS,)
-    assert decide(budget, 50, without, now=REMEMBER_S - 1).allowed[Use.MIRRORS] < 200 * GB
-    assert decide(budget, 50, without, now=REMEMBER_S).allowed[Use.MIRRORS] >= 200 * GB
+    assert decide(budget, 50, without, now=REMEMBER_S - 1).allowed_bytes[Use.MIRRORS] < 200 * GB
+    assert decide(budget, 50, without, now=REMEMBER_S).allowed_bytes[Use.MIRRORS] >= 200 * GB
 
 
 @given(st.integers(1, 900), st.integers(0, 900))
@@ -113,7 +113,7 @@ def test_uses_that_grow_to_their_limits_in_order_are_never_given_up(ranks, setup
     budget, held = MemoryBudget(), dict.fromkeys(Use, 0)
     budget.record_setup(0, setup * GB)
     for use in Use:
-        held[use] = decide(budget, ranks, held).allowed[use] // GB
+        held[use] = decide(budget, ranks, held).allowed_bytes[use] // GB
     assert decide(budget, ranks, held).given_up == ()
 
 
@@ -127,5 +127,5 @@ def test_eight_nodes_on_a_host_together_get_what_one_node_would(free, state):
     whole = limits_of(1)
     share = limits_of(8)
     assert share.given_up == whole.given_up
-    assert abs(share.for_state - whole.for_state) < 100
-    assert all(abs(8 * share.allowed[use] - whole.allowed[use]) < 100 for use in Use)
+    assert abs(share.max_save_bytes - whole.max_save_bytes) < 100
+    assert all(abs(8 * share.allowed_bytes[use] - whole.allowed_bytes[use]) < 100 for use in Use)

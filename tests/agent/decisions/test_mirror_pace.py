@@ -33,7 +33,7 @@ def simulate(rate_at):
     for now in range(1, SECONDS):
         measured = Measurements(1.0, 0.4, NODE_BYTES, mirror_wait_s=pace.wait_s(now))
         if cadence.due(now) and cadence.allows(now, measured, Occasion.PERIODIC):
-            cadence.taken(now, measured)
+            cadence.schedule_after_snapshot(now, measured)
             record.snapshots.append(now)
         pace.observe(record.snapshots[-1], now)
 
@@ -45,12 +45,12 @@ def simulate(rate_at):
             copied += rate_at(now)
             if copied >= NODE_BYTES:
                 mirrored, copying = copying, None
-                pace.synced(mirrored, now)
+                pace.record_sync(mirrored, now)
             elif reason := judge_rate(copied, NODE_BYTES, now - began):
                 copying = None
                 pace.was_too_slow(reason, now)
         record.usable.append(mirrored in record.snapshots[-2:])
-        record.missing.append(pace.missing(now))
+        record.missing.append(pace.missing_reason(now))
     return record
 
 
@@ -85,15 +85,15 @@ def test_snapshots_do_not_wait_for_a_mirror_that_fails_or_never_begins():
 
     pace.observe(8, 40)
     pace.failed("Connection refused", 41)
-    assert (pace.wait_s(41), pace.missing(41)) == (0, "Connection refused")
+    assert (pace.wait_s(41), pace.missing_reason(41)) == (0, "Connection refused")
 
 
 def test_a_mirror_that_was_freed_is_missing():
     pace = MirrorPace()
-    pace.synced(7, 0)
+    pace.record_sync(7, 0)
     pace.lacked_memory(1)
     pace.observe(7, 1)
-    assert pace.missing(20) == "too little host memory"
+    assert pace.missing_reason(20) == "too little host memory"
 
 
 def test_a_mirror_is_usable_while_the_own_ranks_hold_its_step():
@@ -101,7 +101,7 @@ def test_a_mirror_is_usable_while_the_own_ranks_hold_its_step():
     pace.observe(10, 0.0)
     assert pace.usable_step == 0
 
-    pace.synced(10, 1.0)
+    pace.record_sync(10, 1.0)
     pace.observe(20, 2.0)
     assert pace.usable_step == 10
 

@@ -10,7 +10,7 @@ from tests.support.agent.node_machine import Play, ending, exited, heartbeat, or
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.node import NodeMachine
-from zrun.agent.decisions.snapshots import holds_requeue, is_persisting
+from zrun.agent.decisions.snapshots import is_persisting, should_delay_requeue
 from zrun.agent.decisions.state import KILLED_SETTLE_S
 from zrun.agent.job.runner import limits_of
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -24,7 +24,7 @@ def test_an_attempt_waits_for_the_shim_and_is_seen_at_once() -> None:
     play = Play()
     (action,) = play.say(order(1))
     assert isinstance(action, a.EnsureShim)
-    assert (play.doing, play.machine.state.seen) == (Doing.STARTING, 1)
+    assert (play.doing, play.machine.state.newest_attempt_seen) == (Doing.STARTING, 1)
     assert play.say(order(1), order(1)) == []
     (start,) = play.say(e.ShimReady([]))
     assert isinstance(start, a.StartTorchrun)
@@ -75,7 +75,7 @@ def test_evidence_comes_before_the_first_signal() -> None:
     assert play.doing == Doing.FAILED
     assert isinstance(play.say(e.CollectEnded(4))[0], a.KillAll)
     play.say(e.CleanupFinished([]))
-    assert (play.doing, play.machine.state.collected) == (Doing.IDLE, 4)
+    assert (play.doing, play.machine.state.last_collected_incident) == (Doing.IDLE, 4)
 
 
 def test_missing_evidence_does_not_block_termination() -> None:
@@ -90,7 +90,7 @@ def test_term_becomes_kill_when_the_time_is_over() -> None:
     play = Play().running()
     pages, term = play.say(ending(1, End.TERM, 3.0))
     assert isinstance(pages, a.WriteControlBlocks)
-    assert pages.ask.kind == StopKind.END
+    assert pages.stop_proposal.kind == StopKind.END
     assert term == a.SignalRanks([0, 1], "TERM", "why")
     due = play.machine.deadline()
     assert due is not None
@@ -103,19 +103,27 @@ def test_save_asks_all_ranks_for_one_step_and_confirms_it() -> None:
     play = Play().running()
     (pages,) = play.say(ending(1, End.SAVE))
     assert isinstance(pages, a.WriteControlBlocks)
-    assert (pages.ask.step, pages.ask.confirmed) == (4, False)
-    sequence = pages.ask.sequence
-    assert play.say(e.HeartbeatsRead({0: heartbeat(0, step=4, ack_seq=sequence), 1: heartbeat(1)})) == []
+    assert (pages.stop_proposal.step, pages.stop_proposal.confirmed) == (4, False)
+    sequence = pages.stop_proposal.sequence
+    assert (
+        play.say(e.HeartbeatsRead({0: heartbeat(0, step=4, acknowledged_request_number=sequence), 1: heartbeat(1)}))
+        == []
+    )
     (pages,) = play.say(
-        e.HeartbeatsRead({0: heartbeat(0, step=4, ack_seq=sequence), 1: heartbeat(1, step=4, ack_seq=sequence)})
+        e.HeartbeatsRead(
+            {
+                0: heartbeat(0, step=4, acknowledged_request_number=sequence),
+                1: heartbeat(1, step=4, acknowledged_request_number=sequence),
+            }
+        )
     )
     assert isinstance(pages, a.WriteControlBlocks)
-    assert pages.ask.confirmed
+    assert pages.stop_proposal.confirmed
     play.say(*(e.RankEventRead(rank, {"kind": "stopped-at", "step": 4}) for rank in (0, 1)))
     (kill,) = play.say(exited(0, 0), exited(1, 0))
     assert isinstance(kill, a.KillAll)
     play.say(e.CleanupFinished([]))
-    assert (play.doing, play.machine.state.record.stopped_at, play.kinds()) == (Doing.IDLE, 4, [])
+    assert (play.doing, play.machine.state.record.stopped_at_step, play.kinds()) == (Doing.IDLE, 4, [])
 
 
 def handed_over(**second: Any) -> Play:
@@ -124,7 +132,7 @@ def handed_over(**second: Any) -> Play:
     asked = Ending(End.SAVE, 100.0, "why", signal="USR1", signalled=True)
     (pages,) = play.say(e.OrderReceived(JobOrder(ending=asked, attempt=1)))
     assert isinstance(pages, a.WriteControlBlocks)
-    assert pages.ask.signal == signal.SIGUSR1
+    assert pages.stop_proposal.signal == signal.SIGUSR1
     flags = Flag.STOPPED_SAFE | Flag.HANDED_OVER
     assert play.say(e.HeartbeatsRead({0: heartbeat(0, flags=flags), 1: heartbeat(1, flags=flags, **second)})) == []
     return play
@@ -138,7 +146,7 @@ def test_a_handler_has_the_rest_of_the_grace_and_may_end_its_rank_in_any_way() -
 
 
 def test_a_rank_that_waits_for_one_that_its_handler_has_ended_does_not_get_the_whole_grace() -> None:
-    play = handed_over(coll_seq=1, coll_entered_at=11.0)
+    play = handed_over(collectives_entered=1, coll_entered_at=11.0)
     assert play.at(50.0) == []
     assert [type(action) for action in play.say(exited(0, 0))] == [a.KillAll]
 
@@ -208,24 +216,24 @@ def test_a_death_by_signal_is_settled_while_a_survivor_raises_and_unwinds() -> N
     play.say(exited(0, signal="SIGKILL"), e.RankEventRead(1, outcry))
     assert play.machine.state.failures()[0].signal == "SIGKILL"
     play.at(play.now + KILLED_SETTLE_S)
-    assert play.machine.state.settled
+    assert play.machine.state.are_failures_settled
 
 
 def test_a_failure_is_settled_soon_after_the_final_error_report() -> None:
     play = Play().running()
     play.say(words(final=True))
-    assert (play.doing, play.machine.state.settled) == (Doing.FAILED, False)
+    assert (play.doing, play.machine.state.are_failures_settled) == (Doing.FAILED, False)
     play.at(play.now + 0.2)
-    assert play.machine.state.settled
+    assert play.machine.state.are_failures_settled
 
 
 def test_an_exception_still_in_flight_is_waited_for_a_second() -> None:
     play = Play().running()
     play.say(words(final=False), exited(0, 1))
     play.at(play.now + 0.8)
-    assert not play.machine.state.settled
+    assert not play.machine.state.are_failures_settled
     play.at(play.now + 0.2)
-    assert play.machine.state.settled
+    assert play.machine.state.are_failures_settled
     assert len(play.kinds()) == 2
 
 
@@ -248,7 +256,7 @@ def test_an_attempt_that_is_over_is_not_begun_again() -> None:
 def test_an_order_to_be_idle_for_an_attempt_never_begun_is_seen() -> None:
     play = Play()
     assert play.say(ending(3, End.KILL)) == []
-    assert (play.doing, play.machine.state.seen) == (Doing.IDLE, 3)
+    assert (play.doing, play.machine.state.newest_attempt_seen) == (Doing.IDLE, 3)
 
 
 def test_a_port_taken_is_tried_three_times() -> None:
@@ -283,7 +291,7 @@ def test_a_rank_that_writes_the_last_file_alone_is_waited_for() -> None:
     """Both did all steps; rank 1 is gone, rank 0 writes: not early after 5 s, but after exit_s."""
     play = Play().running()
     play.say(
-        e.HeartbeatsRead({0: heartbeat(0, completed=3), 1: heartbeat(1, completed=3, flags=Flag.FINISHED)}),
+        e.HeartbeatsRead({0: heartbeat(0, completed_step=3), 1: heartbeat(1, completed_step=3, flags=Flag.FINISHED)}),
         exited(1, 0),
     )
     play.at(play.now + 30.0)
@@ -363,15 +371,15 @@ def test_an_unkillable_process_is_reported_until_it_exits_even_in_the_next_attem
     play = Play().running()
     play.say(ending(1, End.KILL), e.CleanupFinished(["process 7 cannot be killed"], ["shared memory psm_1"]))
     state = play.machine.state
-    assert (play.doing, state.left_behind, state.removed) == (
+    assert (play.doing, state.left_behind, state.removed_leftovers) == (
         Doing.IDLE,
         ["process 7 cannot be killed"],
         ["shared memory psm_1"],
     )
     play.say(order(2))
-    assert (state.left_behind, state.removed) == (["process 7 cannot be killed"], [])
+    assert (state.left_behind, state.removed_leftovers) == (["process 7 cannot be killed"], [])
     play.say(e.StuckProcessExited([], ["shared memory psm_2"]))
-    assert (play.doing, state.left_behind, state.removed) == (Doing.STARTING, [], ["shared memory psm_2"])
+    assert (play.doing, state.left_behind, state.removed_leftovers) == (Doing.STARTING, [], ["shared memory psm_2"])
 
 
 @pytest.mark.parametrize("events", list(itertools.permutations(range(5), 5)))
@@ -458,7 +466,7 @@ def test_checkpoints_that_were_pruned_are_reported_and_listed_no_more() -> None:
         play.say(e.RankEventRead(0, note if pruned is None else {**note, "pruned": pruned}))
     record = play.machine.state.record
     assert [info.step for info in record.checkpoints] == [3, 1, 4]
-    assert record.pruned == [2]
+    assert record.pruned_steps == [2]
 
 
 def echo(rank: int, at: float, text: str = "Connection closed by peer") -> e.RankEventRead:
@@ -514,7 +522,9 @@ def test_an_exit_at_a_safe_point_or_after_the_last_step_is_not_reported() -> Non
     safe.say(e.HeartbeatsRead({0: heartbeat(0), 1: heartbeat(1, flags=flags)}), exited(1, 0), echo(0, 1000.1))
     assert safe.kinds() == [FailureKind.RAISED]
     done = Play().running()
-    done.say(e.HeartbeatsRead({r: heartbeat(r, step=10, completed=10) for r in (0, 1)}), exited(1, 0), echo(0, 1000.1))
+    done.say(
+        e.HeartbeatsRead({r: heartbeat(r, step=10, completed_step=10) for r in (0, 1)}), exited(1, 0), echo(0, 1000.1)
+    )
     assert done.kinds() == [FailureKind.RAISED]
 
 
@@ -532,11 +542,11 @@ def test_a_draining_node_saves_by_itself_without_an_order() -> None:
     play = Play().running()
     (pages,) = play.say(e.GracefulShutdown(30.0, "no coordinator"))
     assert isinstance(pages, a.WriteControlBlocks)
-    assert (pages.ask.kind, play.doing) == (StopKind.STOP, Doing.STOPPING)
+    assert (pages.stop_proposal.kind, play.doing) == (StopKind.STOP, Doing.STOPPING)
     assert play.machine.deadline() == pytest.approx(play.now + 30.0)
     play = Play().running()
     play.say(e.GracefulShutdown(30.0, "no coordinator"), ending(1, End.KILL, 0.0))
-    assert play.machine.state.record.killing, "one came back in time, and its word counts"
+    assert play.machine.state.record.is_kill_pending, "one came back in time, and its word counts"
 
 
 WRITE_ORDER = e.OrderReceived(JobOrder(attempt=1, persist=1))
@@ -549,7 +559,7 @@ def with_snapshot_on_two_nodes():
     plan = LaunchPlan(attempt=1, node_rank=0, nnodes=2, nproc=2, master_addr="m", master_port=0, peers=peers)
     play = Play().running()
     play.say(e.OrderReceived(JobOrder(run=plan, attempt=1)))
-    play.say(e.HeartbeatsRead({rank: heartbeat(rank, memory_step=2, memory_bytes=10**9) for rank in (0, 1)}))
+    play.say(e.HeartbeatsRead({rank: heartbeat(rank, snapshot_step=2, memory_bytes=10**9) for rank in (0, 1)}))
     return play
 
 
@@ -562,19 +572,19 @@ def writing_unasked():
 
 
 def test_a_node_without_coordinator_writes_its_snapshot_once_and_holds_the_requeue_until_then():
-    assert holds_requeue(with_snapshot_on_two_nodes().machine.state)
-    assert not holds_requeue(Play().running().machine.state)
+    assert should_delay_requeue(with_snapshot_on_two_nodes().machine.state)
+    assert not should_delay_requeue(Play().running().machine.state)
     play = writing_unasked()
-    assert holds_requeue(play.machine.state)
+    assert should_delay_requeue(play.machine.state)
     assert play.say(WRITTEN, e.TimeUp()) == []
-    assert not holds_requeue(play.machine.state)
+    assert not should_delay_requeue(play.machine.state)
 
 
 @pytest.mark.parametrize("has_saved", [False, True])
 def test_a_leaving_node_writes_unless_its_ranks_have_saved(has_saved):
     play = with_snapshot_on_two_nodes()
     for worker in play.machine.state.record.workers.values():
-        worker.stopped_at = 3 if has_saved else None
+        worker.stopped_at_step = 3 if has_saved else None
     play.say(ending(1, End.KILL), e.CleanupFinished([]))
     assert not is_persisting(play.machine.state)
     play.say(e.OutlookChanged(is_leaving=True))
@@ -585,7 +595,7 @@ def test_a_leaving_node_writes_unless_its_ranks_have_saved(has_saved):
 def test_an_unasked_write_answers_a_later_order(events):
     play = writing_unasked()
     assert play.say(*events) == []
-    assert play.machine.state.persisted == Persisted(1, attempt=1, step=2)
+    assert play.machine.state.persist_result == Persisted(1, attempt=1, step=2)
 
 
 def test_a_new_attempt_does_not_wait_for_the_writer():

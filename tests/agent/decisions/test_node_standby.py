@@ -18,7 +18,9 @@ def warm_play() -> Play:
 
 
 def step(play: Play, *completed: int) -> list[a.NodeAction]:
-    return play.say(e.HeartbeatsRead({rank: heartbeat(rank, completed=done) for rank, done in enumerate(completed)}))
+    return play.say(
+        e.HeartbeatsRead({rank: heartbeat(rank, completed_step=done) for rank, done in enumerate(completed)})
+    )
 
 
 def prepared(out: list[a.NodeAction]) -> int:

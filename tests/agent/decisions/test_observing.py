@@ -30,7 +30,7 @@ def test_an_exception_is_named_at_once_but_counts_only_when_its_process_has_exit
 
 def test_neither_an_early_exit_nor_a_lingering_process_ends_the_attempt():
     play = observing()
-    play.say(e.HeartbeatsRead({0: heartbeat(0, coll_seq=1, coll_entered_at=10.0)}), exited(1, 0))
+    play.say(e.HeartbeatsRead({0: heartbeat(0, collectives_entered=1, coll_entered_at=10.0)}), exited(1, 0))
     actions = play.at(1e5)
     actions += play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.FINISHED)})) + play.at(1e6) + play.at(1e7)
     assert play.doing is Doing.RUNNING

@@ -37,7 +37,7 @@ def test_a_fault_or_a_request_needs_a_close_watch(play, event):
     assert not is_steady(play.machine.state)
 
 
-@pytest.mark.parametrize("of_rank_1", [{"completed": 0}, {"flags": Flag.FINISHED}, {"flags": Flag.TERM_SEEN}])
+@pytest.mark.parametrize("of_rank_1", [{"completed_step": 0}, {"flags": Flag.FINISHED}, {"flags": Flag.TERM_SEEN}])
 def test_so_does_a_rank_that_starts_or_ends(play, of_rank_1):
     play.say(beats(play, **of_rank_1))
     assert not is_steady(play.machine.state)

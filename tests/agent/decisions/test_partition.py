@@ -25,16 +25,16 @@ class Story:
             self.reach.tick(self.now)
             if self.now % BEAT_S < 0.05:
                 self.serial += 1
-                self.reach.sent(self.serial)
+                self.reach.record_report_sent(self.serial)
                 if heard:
-                    self.reach.acked(self.serial)
+                    self.reach.record_ack(self.serial)
             if peer_age is not None:
-                self.reach.answered("toy", "b", peer_age + (self.now - began if grows else 0.0), LEASE_S)
+                self.reach.record_peer_reply("toy", "b", peer_age + (self.now - began if grows else 0.0), LEASE_S)
         return self.reading
 
     @property
     def reading(self) -> Connectivity:
-        return self.reach.assess("toy", ["b"], LEASE_S).reading
+        return self.reach.assess("toy", ["b"], LEASE_S).connectivity
 
 
 def test_acknowledged_reports_raise_no_partition_suspicion() -> None:
@@ -73,7 +73,7 @@ def test_the_backlog_of_acknowledgments_after_an_outage_stops_no_worker() -> Non
     unanswered = story.serial + 1
     story.goes(30, heard=False, peer_age=0.3)
     for serial in range(unanswered, story.serial + 1):
-        story.reach.acked(serial)
+        story.reach.record_ack(serial)
         assert story.reading is not Connectivity.CUT_OFF
     assert story.reading is Connectivity.IN_TOUCH
     assert story.goes(2.7, heard=False, peer_age=0.2, grows=False) is Connectivity.CUT_OFF  # a new partition
@@ -100,10 +100,10 @@ def test_a_late_ack_of_an_old_report_is_no_fresh_contact() -> None:
     story = Story()
     story.goes(10, heard=True)
     story.serial += 1
-    story.reach.sent(story.serial)
+    story.reach.record_report_sent(story.serial)
     old = story.serial
     story.goes(2.8, heard=False)
-    story.reach.acked(old)
+    story.reach.record_ack(old)
     assert story.reading is Connectivity.CUT_OFF
 
 
@@ -131,7 +131,7 @@ def test_a_single_node_job_under_a_lease_has_no_peer_to_confirm_an_outage() -> N
     story = Story()
     story.goes(10, heard=True)
     story.goes(2.7, heard=False)
-    assert story.reach.assess("toy", [], LEASE_S).reading is Connectivity.CUT_OFF
+    assert story.reach.assess("toy", [], LEASE_S).connectivity is Connectivity.CUT_OFF
 
 
 @pytest.mark.parametrize("sign_of_life", [None, "coordinator", "peer", "collective"])

@@ -11,8 +11,8 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.report import Doing
 
-WAITING = {"coll_seq": 5, "coll_done": 4}
-NO_STEP = {"step": 0, "completed": 0}
+WAITING = {"collectives_entered": 5, "collectives_finished": 4}
+NO_STEP = {"step": 0, "completed_step": 0}
 
 
 def script(flags=Flag.REPLACED, **more):
@@ -110,11 +110,11 @@ def test_a_kill_may_be_a_commands_for_as_long_as_that_runs(play, last_seen, is_f
 
 @pytest.mark.parametrize("sees_signal", [True, False])
 def test_a_rank_that_continues_after_a_pause_can_hang_and_crash(play, sees_signal):
-    play.say(members(WAITING, {"beat_at": play.now}), sent("SIGSTOP"))
+    play.say(members(WAITING, {"watcher_ran_at": play.now}), sent("SIGSTOP"))
     play.at(play.now + 60)
-    assert play.machine.state.record.spawned.is_idle
-    play.say(sent("SIGCONT") if sees_signal else members(WAITING, {"beat_at": play.now}))
-    assert not play.machine.state.record.spawned.is_idle
+    assert play.machine.state.record.reported_group.is_idle
+    play.say(sent("SIGCONT") if sees_signal else members(WAITING, {"watcher_ran_at": play.now}))
+    assert not play.machine.state.record.reported_group.is_idle
     play.say(ended(1, signal="SIGSEGV"))
     assert failures(play) == [(201, FailureKind.SIGNALED)]
 
@@ -167,19 +167,19 @@ def test_ranks_that_wait_for_a_failed_one_fail_a_script_that_waits_for_them(play
 )
 def test_an_idle_group_is_told_from_one_that_may_hang(play, events, is_idle):
     play.say(*events)
-    assert play.machine.state.record.spawned.is_idle is is_idle
+    assert play.machine.state.record.reported_group.is_idle is is_idle
 
 
 def test_the_training_is_reported_and_not_a_server_beside_it(play):
     play.say(e.MemberJoined(2, "other", 1, 0, 300), members(NO_STEP, group=2))
     assert pids(play) == [200, 201]
-    play.say(script(completed=1))
+    play.say(script(completed_step=1))
     assert pids(play) == [100]
 
 
 def test_trained_ranks_may_rest_while_the_script_waits_for_a_later_group(play):
     play.say(e.MemberJoined(2, "other", 1, 0, 300), members(NO_STEP, group=2), script(Flag.AWAITS_CHILDREN))
     assert pids(play) == [200, 201]
-    assert play.machine.state.record.spawned.is_idle
+    assert play.machine.state.record.reported_group.is_idle
     play.say(e.MemberExited(e.RankExited(0, 300, 0, None, 1000.0, [])))
-    assert not play.machine.state.record.spawned.is_idle
+    assert not play.machine.state.record.reported_group.is_idle

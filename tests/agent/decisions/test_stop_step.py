@@ -22,7 +22,9 @@ def running() -> Play:
 
 
 def at(*steps: int, acks: tuple[int, ...] = (0, 0), **more: Any) -> e.HeartbeatsRead:
-    return e.HeartbeatsRead({r: heartbeat(r, step=s, ack_seq=acks[r], step_s=0.3, **more) for r, s in enumerate(steps)})
+    return e.HeartbeatsRead(
+        {r: heartbeat(r, step=s, acknowledged_request_number=acks[r], step_s=0.3, **more) for r, s in enumerate(steps)}
+    )
 
 
 def stop(common: CommonStep) -> e.OrderReceived:
@@ -30,7 +32,7 @@ def stop(common: CommonStep) -> e.OrderReceived:
 
 
 def answer(play: Play) -> CommonAnswer | None:
-    return play.machine.state.record.common
+    return play.machine.state.record.common_step_answer
 
 
 def test_the_proposed_stop_step_leaves_time_for_the_order_to_arrive() -> None:
@@ -43,14 +45,14 @@ def test_the_stop_step_is_acknowledged_per_node_and_confirmed_once_all_nodes_agr
     play = running()
     (page,) = play.say(stop(CommonStep(2, 7)))
     assert isinstance(page, a.WriteControlBlocks)
-    assert (page.ask.kind, page.ask.step, page.ask.confirmed) == (StopKind.STOP, 7, False)
-    play.say(at(6, 6, acks=(page.ask.sequence, 0)))
+    assert (page.stop_proposal.kind, page.stop_proposal.step, page.stop_proposal.confirmed) == (StopKind.STOP, 7, False)
+    play.say(at(6, 6, acks=(page.stop_proposal.sequence, 0)))
     assert answer(play) is None
-    play.say(at(7, 7, acks=(page.ask.sequence, page.ask.sequence)))
+    play.say(at(7, 7, acks=(page.stop_proposal.sequence, page.stop_proposal.sequence)))
     assert answer(play) == CommonAnswer(2, 7, agreed=True)
     (page,) = play.say(stop(CommonStep(2, 7, confirmed=True)))
     assert isinstance(page, a.WriteControlBlocks)
-    assert page.ask.confirmed
+    assert page.stop_proposal.confirmed
     assert play.say(at(7, 7, flags=Flag.STOPS_AT_STEP | Flag.STOPPED_SAFE)) == []
 
 
@@ -62,14 +64,14 @@ def test_a_rank_past_the_stop_step_causes_a_later_proposal() -> None:
     assert (found.agreed, found.step > 6) == (False, True)
     (page,) = play.say(stop(CommonStep(3, found.step, raised=1)))
     assert isinstance(page, a.WriteControlBlocks)
-    assert page.ask.step == found.step
+    assert page.stop_proposal.step == found.step
 
 
 def test_a_coordinated_save_uses_the_same_protocol() -> None:
     play = running()
     (page,) = play.say(e.OrderReceived(JobOrder(run=PLAN, attempt=1, save=1, common=CommonStep(2, 7))))
     assert isinstance(page, a.WriteControlBlocks)
-    assert (page.ask.kind, page.ask.step) == (StopKind.SAVE, 7)
+    assert (page.stop_proposal.kind, page.stop_proposal.step) == (StopKind.SAVE, 7)
 
 
 def test_a_stop_step_is_never_sent_as_a_save_step_while_evidence_is_collected() -> None:
@@ -80,7 +82,7 @@ def test_a_stop_step_is_never_sent_as_a_save_step_while_evidence_is_collected() 
     assert answer(play) is None, "its ranks have promised nothing yet"
     (page,) = play.say(e.CollectEnded(1, {}))
     assert isinstance(page, a.WriteControlBlocks)
-    assert (page.ask.kind, page.ask.step) == (StopKind.STOP, 7)
+    assert (page.stop_proposal.kind, page.stop_proposal.step) == (StopKind.STOP, 7)
 
 
 def test_a_save_that_was_requested_before_the_attempt_is_not_repeated() -> None:
@@ -89,14 +91,14 @@ def test_a_save_that_was_requested_before_the_attempt_is_not_repeated() -> None:
     play.say(e.OrderReceived(alone), e.ShimReady([]), e.Launched([0, 1], 20001), e.RankSeen(0, 100), e.RankSeen(1, 101))
     assert play.say(at(3, 3)) == []
     (page,) = play.say(e.OrderReceived(replace(alone, save=2)))
-    assert page.ask.kind == StopKind.SAVE
+    assert page.stop_proposal.kind == StopKind.SAVE
 
 
 def test_a_save_that_fails_or_comes_a_step_late_does_not_block_the_next_request() -> None:
     play, alone = Play().running(), JobOrder(run=replace(PLAN, nnodes=1, peers=[]), attempt=1)
     for number, note in enumerate([{"kind": "save-failed", "step": 4}, {"kind": "script-saved", "step": 5}, {}], 1):
         (page,) = play.say(e.OrderReceived(replace(alone, save=number)))
-        play.say(at(3, 3, acks=(page.ask.sequence,) * 2), e.RankEventRead(0, note))
+        play.say(at(3, 3, acks=(page.stop_proposal.sequence,) * 2), e.RankEventRead(0, note))
     assert play.machine.state.record.script_save.step == 5
 
 

@@ -56,8 +56,8 @@ def test_a_kill_in_the_ranks_own_cgroup_is_an_oom_kill(machine: Machine) -> None
     machine.place(11, "/job", peak_kb=900_000)
     watch.sample({0: 11}, 102.0)
     machine.count("/job", 4)
-    assert watch.killed(0, 102.3, 102.31)
-    assert watch.usage(0) == (900_000 * 1024, 1 << 30)
+    assert watch.consume_oom_kill(0, 102.3, 102.31)
+    assert watch.peak_and_limit(0) == (900_000 * 1024, 1 << 30)
 
 
 def test_each_counted_oom_kill_explains_one_sigkill(machine: Machine) -> None:
@@ -67,8 +67,8 @@ def test_each_counted_oom_kill_explains_one_sigkill(machine: Machine) -> None:
     watch = machine.watch(100.0)
     watch.sample({0: 11, 1: 12}, 101.0)
     machine.count("/job", 1)
-    assert watch.killed(1, 101.2, 101.3)
-    assert not watch.killed(0, 101.25, 101.3)
+    assert watch.consume_oom_kill(1, 101.2, 101.3)
+    assert not watch.consume_oom_kill(0, 101.25, 101.3)
 
 
 def test_an_unrelated_kill_at_another_time_is_ignored(machine: Machine) -> None:
@@ -78,11 +78,11 @@ def test_an_unrelated_kill_at_another_time_is_ignored(machine: Machine) -> None:
     watch.sample({0: 11}, 101.0)
     machine.count("/job", 1)
     watch.sample({0: 11}, 101.2)
-    assert not watch.killed(0, 102.0 + WINDOW_S, 102.1 + WINDOW_S)
+    assert not watch.consume_oom_kill(0, 102.0 + WINDOW_S, 102.1 + WINDOW_S)
     watch.sample({0: 11}, 110.0)
     machine.count("/job", 2)
     watch.sample({0: 11}, 110.2)
-    assert not watch.killed(0, 109.9 - AHEAD_S, 110.3), "it rose after the death"
+    assert not watch.consume_oom_kill(0, 109.9 - AHEAD_S, 110.3), "it rose after the death"
 
 
 def test_a_kill_in_another_cgroup_is_ignored(machine: Machine) -> None:
@@ -93,7 +93,7 @@ def test_a_kill_in_another_cgroup_is_ignored(machine: Machine) -> None:
     watch.sample({0: 11}, 101.0)
     machine.count("/", 1)
     machine.count("/agent", 1)
-    assert not watch.killed(0, 101.2, 101.3)
+    assert not watch.consume_oom_kill(0, 101.2, 101.3)
 
 
 def test_an_invisible_cgroup_falls_back_to_its_nearest_ancestor(machine: Machine) -> None:
@@ -103,8 +103,8 @@ def test_an_invisible_cgroup_falls_back_to_its_nearest_ancestor(machine: Machine
     watch = machine.watch(100.0)
     watch.sample({0: 11}, 101.0)
     machine.count("/", 6)
-    assert watch.killed(0, 101.2, 101.3)
-    assert watch.usage(0)[1] == 1000
+    assert watch.consume_oom_kill(0, 101.2, 101.3)
+    assert watch.peak_and_limit(0)[1] == 1000
 
 
 def test_without_cgroups_the_whole_machine_counts(tmp_path: Path) -> None:
@@ -115,9 +115,9 @@ def test_without_cgroups_the_whole_machine_counts(tmp_path: Path) -> None:
     machine.place(11, "/job")
     watch = machine.watch(100.0)
     watch.sample({0: 11}, 101.0)
-    assert not watch.killed(0, 101.0, 101.0)
+    assert not watch.consume_oom_kill(0, 101.0, 101.0)
     vmstat.write_text("pgfault 13\noom_kill 8\n")
-    assert watch.killed(0, 101.2, 101.3)
+    assert watch.consume_oom_kill(0, 101.2, 101.3)
 
 
 def test_a_dead_process_is_not_followed_to_the_root_cgroup(machine: Machine) -> None:
@@ -130,8 +130,8 @@ def test_a_dead_process_is_not_followed_to_the_root_cgroup(machine: Machine) -> 
     (machine.proc / "11" / "status").write_text("Name:\tpython\nState:\tZ (zombie)\n")
     machine.count("/job", 1)
     watch.sample({0: 11}, 101.2)
-    assert watch.killed(0, 101.15, 101.25)
-    assert watch.usage(0)[1] == 1000
+    assert watch.consume_oom_kill(0, 101.15, 101.25)
+    assert watch.peak_and_limit(0)[1] == 1000
 
 
 def test_a_big_process_takes_a_while_to_go(machine: Machine) -> None:
@@ -141,14 +141,14 @@ def test_a_big_process_takes_a_while_to_go(machine: Machine) -> None:
     watch.sample({0: 11}, 101.0)
     machine.count("/job", 1)
     watch.sample({}, 101.2)
-    assert watch.killed(0, 120.0, 120.1)
+    assert watch.consume_oom_kill(0, 120.0, 120.1)
 
 
 def test_unreadable_counters_mean_no_oom_kill(tmp_path: Path) -> None:
     watch = MemoryWatch(100.0, proc=tmp_path / "none", cgroups=tmp_path / "none")
     watch.sample({0: 11}, 101.0)
-    assert not watch.killed(0, 101.0, 101.0)
-    assert watch.usage(0) == (0, 0)
+    assert not watch.consume_oom_kill(0, 101.0, 101.0)
+    assert watch.peak_and_limit(0) == (0, 0)
 
 
 def test_a_counter_that_appears_later_is_found(machine: Machine) -> None:
@@ -158,7 +158,7 @@ def test_a_counter_that_appears_later_is_found(machine: Machine) -> None:
     machine.count("/job", 0)
     watch.sample({0: 11}, 101.0 + RESCAN_S)
     machine.count("/job", 1)
-    assert watch.killed(0, 101.2 + RESCAN_S, 101.3 + RESCAN_S)
+    assert watch.consume_oom_kill(0, 101.2 + RESCAN_S, 101.3 + RESCAN_S)
 
 
 def test_the_parent_counts_a_kill_if_the_ranks_cgroup_is_removed_with_it(machine: Machine) -> None:
@@ -168,4 +168,4 @@ def test_the_parent_counts_a_kill_if_the_ranks_cgroup_is_removed_with_it(machine
     watch.sample({0: 11}, 101.0)
     shutil.rmtree(machine.folder("/agent/rank"))
     machine.count("/agent", 1)
-    assert watch.killed(0, 101.2, 101.3)
+    assert watch.consume_oom_kill(0, 101.2, 101.3)

@@ -155,7 +155,7 @@ def importing(folder: Path, plan: LaunchPlan) -> Node:
     assert not any(WANTED in order["argv"] for order in node.shim.orders)
     node.says("standby-started", 1)
     node.says("standby-ready", 0)
-    assert sorted(node.ranks.pids) == [100, 101], "the memory budget counts both"
+    assert sorted(node.ranks.all_standby_pids) == [100, 101], "the memory budget counts both"
     node.ranks.cancel_activation()
     node.shim.taken()
     assert node.begin() == "standbys, once they are ready"
@@ -168,7 +168,7 @@ def test_a_restart_hurries_the_standbys_that_are_importing_and_waits_for_them(tm
     node = importing(tmp_path, plan)
     node.says("standby-ready", 1)
     assert node.shim.taken() == ["activate"]
-    assert node.ranks.pids == []
+    assert node.ranks.all_standby_pids == []
 
 
 def test_a_single_node_uses_torchrun_if_a_hurried_standby_dies_or_never_gets_ready(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from zrun.agent.launch import shared_dir_check
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
-from zrun.formats.checkpoint.directory import CONTROL, claims, scan
+from zrun.formats.checkpoint.directory import CONTROL, claimed_resume_steps, scan
 from zrun.spec.job import Checkpoint, JobSpec
 from zrun.wire.order import LaunchPlan, Peer
 
@@ -40,7 +40,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_nodes_that_share_the_folder_see_the_first_nodes_marker(tmp_path: Path) -> None:
     assert look(tmp_path / "checkpoints", FIRST) == ""
     assert look(tmp_path / "checkpoints", OTHER) == ""
-    assert (scan(tmp_path / "checkpoints"), claims(tmp_path / "checkpoints")) == ([], {})
+    assert (scan(tmp_path / "checkpoints"), claimed_resume_steps(tmp_path / "checkpoints")) == ([], {})
 
 
 def test_an_unshared_folder_is_reported_with_the_first_nodes_name(tmp_path: Path) -> None:

@@ -32,10 +32,10 @@ def test_following_gives_each_line_once_though_the_log_is_shortened_again_and_ag
         log.append([LINES.encode_line(ParsedLine("info", f"line {number}"), float(number), number, None)])
         shortened += log.identity[0] != before[0]
         if number % every == 0:
-            seen += follower.new()
+            seen += follower.read_new_lines()
             if cursors:
                 follower = Follower(folder, Filter(), [], follower.cursor)
-    while came := follower.new():
+    while came := follower.read_new_lines():
         seen += came
     log.close()
     numbers = [int(line["msg"].split()[1]) for line in seen if line["msg"].startswith("line")]

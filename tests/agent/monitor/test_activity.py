@@ -12,7 +12,7 @@ from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 
 
 def transfers(activity, now, file_bytes=0):
-    return activity.transfers(0, [os.getpid()], file_bytes, still_s=now, now=now)
+    return activity.poll_data_moved(0, [os.getpid()], file_bytes, still_s=now, now=now)
 
 
 @pytest.mark.parametrize(("size", "to_store", "counts"), [(8000, False, True), (50, False, False), (8000, True, False)])

@@ -68,11 +68,11 @@ def test_a_rank_whose_child_works_is_busy_also_once_that_child_has_ended(tmp_pat
     with subprocess.Popen([sys.executable, "-c", WORKS], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        assert rank.row(1.0).cpu >= 0.4, "it works now"
+        assert rank.row(1.0).cpu_cores_used >= 0.4, "it works now"
         child.communicate(b"\n")
-    assert rank.row(2.0).cpu < 0.4, "it did nothing more"
+    assert rank.row(2.0).cpu_cores_used < 0.4, "it did nothing more"
     subprocess.run([sys.executable, "-c", WORKS], input=b"\n", stdout=subprocess.DEVNULL, check=True)
-    assert rank.row(3.0).cpu >= 0.4, "it came and went between two looks"
+    assert rank.row(3.0).cpu_cores_used >= 0.4, "it came and went between two looks"
 
 
 class Pausing:

@@ -26,7 +26,7 @@ def test_the_last_printed_step_is_used(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["loading\nstep 1 loss 3\nstep 2 loss 2\n", ["a warning"]], 10.0)
     seen = steps.apply_to({0: heartbeat})[0]
-    assert (seen.step, seen.completed, seen.phase, seen.progress_at) == (2, 2, Phase.FIRST_STEP, 10.0)
+    assert (seen.step, seen.completed_step, seen.phase, seen.progress_at) == (2, 2, Phase.FIRST_STEP, 10.0)
 
 
 def test_a_later_step_is_progress_and_reports_the_time_a_step_takes(heartbeat: HeartbeatState) -> None:
@@ -35,7 +35,7 @@ def test_a_later_step_is_progress_and_reports_the_time_a_step_takes(heartbeat: H
     steps.scan(0, ["step 20\n"], 15.0)
     seen = steps.apply_to({0: heartbeat})[0]
     assert (seen.step, seen.step_s, seen.phase, seen.progress_at) == (20, 0.5, Phase.STEP, 15.0)
-    assert seen.progress > heartbeat.progress
+    assert seen.progress_count > heartbeat.progress_count
 
 
 def test_the_same_step_printed_again_is_no_progress(heartbeat: HeartbeatState) -> None:
@@ -66,7 +66,7 @@ def test_the_step_printed_by_one_rank_applies_to_all(heartbeat: HeartbeatState) 
 def test_steps_that_a_heartbeat_shows_count_more(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(PATTERN)
     steps.scan(0, ["step 7\n"], 10.0)
-    own = replace(heartbeat, step=3, completed=2, phase=Phase.STEP)
+    own = replace(heartbeat, step=3, completed_step=2, phase=Phase.STEP)
     assert steps.apply_to({0: own})[0] is own
 
 

@@ -50,7 +50,7 @@ def test_it_counts_until_the_rank_moves_or_the_stack_is_old() -> None:
     seen = StackActivity()
     seen.record({1: SAVING}, {1: heartbeat(1)}, 100.0)
     assert seen.is_busy(heartbeat(1), 101.0, 0.0)
-    assert not seen.is_busy(heartbeat(1, progress=2), 101.0, 0.0)
+    assert not seen.is_busy(heartbeat(1, progress_count=2), 101.0, 0.0)
     assert not seen.is_busy(heartbeat(1), 100.0 + FRESH_S, 0.0)
     assert not seen.is_busy(heartbeat(0), 101.0, 0.0)
 
@@ -75,16 +75,22 @@ def test_evaluation_subprocesses_and_profiling_count_as_work_while_they_compute(
 
 def test_a_suspect_that_does_not_move_is_looked_at_again() -> None:
     seen = StackActivity()
-    heartbeats = {0: heartbeat(0, coll_seq=5, coll_done=4), 1: heartbeat(1)}
+    heartbeats = {0: heartbeat(0, collectives_entered=5, collectives_finished=4), 1: heartbeat(1)}
     seen.record({0: "", 1: ""}, heartbeats, 100.0)
     assert seen.due(heartbeats, 101.0) == []
     assert seen.due(heartbeats, 100.0 + RESAMPLE_S) == [1], "one that waits in a collective does nothing else"
-    assert seen.due({0: heartbeats[0], 1: heartbeat(1, progress=2)}, 106.0) == []
+    assert seen.due({0: heartbeats[0], 1: heartbeat(1, progress_count=2)}, 106.0) == []
 
 
 def steps(shares: WaitShares, count: int, waited_s: float, total_s: float, sees: int = SEES_WAITS) -> None:
     account = Account(sees, count, total_s, tuple(waited_s * (part is Part.RANKS) for part in Part))
-    shares.record({1: heartbeat(1, completed=count, coll_seq=count, coll_done=count, account=account)})
+    shares.record(
+        {
+            1: heartbeat(
+                1, completed_step=count, collectives_entered=count, collectives_finished=count, time_account=account
+            )
+        }
+    )
 
 
 def test_the_share_of_waiting_is_taken_over_ten_steps_and_a_second() -> None:

@@ -120,7 +120,7 @@ def test_quiet_steps_write_no_markers_to_a_channel_that_both_streams_share(conne
         spools = {
             number: MarkedStream.open(file.fileno(), inlet_path(tmp_path, 4, number)) for number, file in files.items()
         }
-        rank = RankContext(4, 8, 1, RankSettings(), spools=spools)
+        rank = RankContext(4, 8, 1, RankSettings(), output_streams=spools)
         for step in range(1, 10):
             rank.begin_step(step, None, 1.0)
             relay.drain()

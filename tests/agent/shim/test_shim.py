@@ -89,19 +89,19 @@ def test_snapshots_outlive_a_lease_kill_and_late_requests_start_nothing(tmp_path
         family = await with_all_escaped(one)
         link = one.link
         assert link is not None
-        link.memory([0])
+        link.create_mirror_files([0])
         files = await one.until(lambda: len(found := snapshots(one.shim())) == len(SNAPSHOT_SLOTS) and found)
         one.heard.clear()
         one.beats.close()
-        link.lease(0.5)
-        link.lease = lambda _lease_s: None  # the stalled agent acknowledges nothing
+        link.set_keepalive_timeout(0.5)
+        link.set_keepalive_timeout = lambda _lease_s: None  # the stalled agent acknowledges nothing
         assert (await one.until(lambda: one.message("ending"), 20))["stood_s"] == 0.5
         await one.until(lambda: not living(family), 20)
         link.spawn("setup", ["sleep", "300"], {}, str(tmp_path), tmp_path / "late.log", None)
         await one.kill()
         assert not (tmp_path / "late.log").exists()
         assert snapshots(one.shim()) == files
-        ShimClient.lease(link, 300.0)
+        ShimClient.set_keepalive_timeout(link, 300.0)
         await one.run(ESCAPES)
         await one.until(lambda: len(one.family()) >= PROCESSES)
 
@@ -280,7 +280,7 @@ def test_a_log_that_cannot_be_opened_yet_blocks_the_child_and_not_the_shim(tmp_p
     async def story(one: Bench) -> None:
         link = await one.start()
         os.mkfifo(stalled := tmp_path / "stalled.log")  # opening it blocks until somebody reads
-        link.standby(0, ["true"], {}, str(tmp_path), stalled)
+        link.start_standby(0, ["true"], {}, str(tmp_path), stalled)
         link.spawn("toy", ["/bin/true"], {}, str(tmp_path), stalled, None)
         child = (await one.until(lambda: one.message("spawned")))["pid"]
         assert (await one.kill())["left"] == []
@@ -295,7 +295,7 @@ def test_a_program_that_cannot_start_is_reported_with_the_path_at_fault(tmp_path
         for program, workdir, log in ((missing, ".", "log"), ("true", missing, "log"), ("true", ".", "missing/log")):
             one.heard.clear()
             link.spawn("toy", [program], dict(os.environ), workdir, tmp_path / log, None)
-            link.standby(0, [program], dict(os.environ), workdir, tmp_path / log)
+            link.start_standby(0, [program], dict(os.environ), workdir, tmp_path / log)
             assert (await one.until(lambda: one.message("not-spawned")))["path"].startswith(missing)
             assert missing in (await one.until(lambda: one.message("standby-gone")))["why"]
             assert not one.message("exited")

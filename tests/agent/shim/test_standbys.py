@@ -48,7 +48,7 @@ class Waiting:
     def spawn(self, rank: int, says: str) -> None:
         assert self.one.link is not None
         argv = [sys.executable, "-c", WAITS, says]
-        self.one.link.standby(rank, argv, self.env, str(self.folder), self.folder / "standby.log")
+        self.one.link.start_standby(rank, argv, self.env, str(self.folder), self.folder / "standby.log")
 
     def pids(self) -> dict[int, int]:
         return {line["rank"]: line["pid"] for line in self.one.heard if line["said"] == "standby-ready"}

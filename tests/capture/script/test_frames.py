@@ -158,7 +158,7 @@ def test_the_generators_in_a_header_are_found_and_can_be_changed():
     def shift(_frame, feeders, _loop):
         (scope,) = feeders.scopes()
         scope.assign({"offset": 10})
-        return feeders.counters()[0][1]
+        return feeders.generator_positions()[0][1]
 
     results, seen = trace(text, shift)
     assert results[0] == [["number", 1], ["offset", 10]]

@@ -19,7 +19,7 @@ MakeRun = Callable[..., RunFolder]
 
 def run_with(make_run: MakeRun, facts: DataFacts = FACTS, **verdict: object) -> RunFolder:
     run = make_run("toy-0000aa", state="FAILED", **verdict)
-    run.data.write_text(json.dumps(facts.to_dict()))
+    run.data_order_file.write_text(json.dumps(facts.to_dict()))
     return run
 
 
@@ -67,7 +67,7 @@ def test_misuse_is_refused(make_run: MakeRun, capsys: pytest.CaptureFixture[str]
         ["--replay", "e0-s000001-00000000"],
     ):
         assert main(["batches", "toy", *arguments]) == 2, arguments
-    run.data.unlink()
+    run.data_order_file.unlink()
     assert main(["batches", "toy"]) == 102
     assert "no data order is recorded" in capsys.readouterr().err
 

@@ -164,7 +164,9 @@ def test_the_newest_checkpoint_is_one_that_a_restart_could_use(make_run, coordin
     def newest(state="STOPPED", own=None, **more):
         listed = [{"step": step, "tier": "disk", "name": f"step-{step}"} for step in (10, 20)]
         own = own and {"step": int(own[-2:]), "tier": "script", "path": str(tmp_path / own)}
-        folder.verdict.write_text(json.dumps({"state": state, "checkpoints": listed, "script_checkpoint": own} | more))
+        folder.verdict_file.write_text(
+            json.dumps({"state": state, "checkpoints": listed, "script_checkpoint": own} | more)
+        )
         assert main(["status"]) == 0
         return capsys.readouterr().out.splitlines()[-1].removeprefix("  newest checkpoint: ")
 

@@ -22,7 +22,7 @@ def write(path, text="x"):
 
 
 def age(folder, days):
-    os.utime(folder.verdict, (time.time() - days * 86400,) * 2)
+    os.utime(folder.verdict_file, (time.time() - days * 86400,) * 2)
     return folder
 
 

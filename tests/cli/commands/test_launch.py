@@ -107,13 +107,13 @@ def test_a_requeued_job_continues_its_run_in_any_state(make_run: MakeRun, state:
     folder = make_run("gpt2-0000aa", state=state)
     folder.slurm_job.write_text("42 1\n")
     with lock(folder):
-        assert choose(folder, slurm=SlurmJob("42", restarts=2), fresh=True).folder == folder
+        assert choose(folder, slurm=SlurmJob("42", requeue_count=2), fresh=True).folder == folder
 
 
 def test_a_job_that_succeeded_before_a_requeue_is_not_run_twice(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="SUCCEEDED")
     folder.slurm_job.write_text("42\n")
-    assert choose(folder, slurm=SlurmJob("42", restarts=1)).done
+    assert choose(folder, slurm=SlurmJob("42", requeue_count=1)).needs_no_start
     assert choose(folder, slurm=SlurmJob("42")).folder is None, "a second launch in the same allocation is a new run"
 
 
@@ -121,8 +121,8 @@ def test_tasks_of_a_job_array_have_runs_of_their_own(make_run: MakeRun) -> None:
     first = make_run("gpt2-0000aa", state="RUNNING")
     first.slurm_job.write_text("42 0 1\n")
     with lock(first):
-        assert choose(first, slurm=SlurmJob("43", task="2")).folder is None
-    assert choose(first, slurm=SlurmJob("50", task="1")).folder == first
+        assert choose(first, slurm=SlurmJob("43", array_task="2")).folder is None
+    assert choose(first, slurm=SlurmJob("50", array_task="1")).folder == first
 
 
 def test_a_run_of_which_only_the_folder_was_made_is_skipped(make_run: MakeRun) -> None:
@@ -147,7 +147,7 @@ def test_a_runs_folder_is_private_and_those_above_it_follow_the_umask(tmp_path: 
 def test_resuming_clears_the_finished_state(make_run: MakeRun) -> None:
     folder = make_run("gpt2-0000aa", state="FAILED", exit_code=100, attempts=[{"attempt": 1}])
     start.request_resume(folder, {"spec": {}})
-    verdict = lookup.read_json(folder.verdict)
+    verdict = lookup.read_json(folder.verdict_file)
     assert (verdict["state"], verdict["exit_code"], verdict["attempts"]) == ("PENDING", None, [{"attempt": 1}])
     assert lookup.read_json(folder.root / "resume.json") == {"spec": {}}
 
@@ -349,7 +349,7 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
         assert main(["launch", str(job_file), *given]) == 0
         assert lookup.read_json(asked)["spec"] == lookup.read_json(folder.spec_json), given
     asked.unlink()
-    folder.verdict.write_text('{"state": "RUNNING"}')
+    folder.verdict_file.write_text('{"state": "RUNNING"}')
     assert main(["launch", str(job_file), "--", "--more"]) == 0
     assert lookup.read_json(asked) == {"relaunched": True}, "nothing changed, and the run was not over"
 

@@ -193,8 +193,8 @@ def test_a_terminal_gets_the_jobs_colours_and_no_other_control_character(monkeyp
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr("sys.stdout", Terminal())
-    assert console.clean("\x1b[31mred\x1b[2J\u202e") == "\x1b[31mred\\x1b[2J\\u202e\x1b[0m"
-    assert console.clean("\x1b[2J\ttab") == "\\x1b[2J\ttab"
+    assert console.escape_control_characters("\x1b[31mred\x1b[2J\u202e") == "\x1b[31mred\\x1b[2J\\u202e\x1b[0m"
+    assert console.escape_control_characters("\x1b[2J\ttab") == "\\x1b[2J\ttab"
 
 
 def test_an_unknown_rank_is_refused_with_the_valid_ranks(
@@ -239,7 +239,7 @@ def test_following_one_attempt_shows_no_other_and_ends_with_it(
     fake = coordinator(folder)
     fake.status["attempts"] = [{"attempt": 1, "ended_at_s": 9.5}, {"attempt": 2, "ended_at_s": None}]
     assert messages(capsys, "-f", "--attempt", "1") == ["[rank 0] first"]
-    assert merge.Follower(folder, merge.Filter(), [1], newer=False).new() == []
+    assert merge.Follower(folder, merge.Filter(), [1], newer=False).read_new_lines() == []
 
 
 def test_times_that_people_type_are_understood() -> None:

@@ -78,8 +78,8 @@ def test_a_rollback_that_cannot_work_changes_nothing(open_run, capsys, strategy,
 
 def test_steps_are_converted_to_batches_around_those_skipped_before(open_run):
     folder = open_run("ddp")
-    step, verdict = newest_complete(folder.checkpoints), json.loads(folder.verdict.read_text())
+    step, verdict = newest_complete(folder.checkpoints), json.loads(folder.verdict_file.read_text())
     verdict |= {"quarantined": [f"e0-s{step + 1:06d}-00000000"], "skipped_on_request": [f"s{step + 4:06d}"]}
-    folder.verdict.write_text(json.dumps(verdict))
+    folder.verdict_file.write_text(json.dumps(verdict))
     options = rollback_options(find(None), step, f"{step + 2}-{step + 4}")
     assert options == {"step": step, "skip": [step + 3, step + 5, step + 6]}

@@ -84,7 +84,7 @@ def test_node_names_sort_by_node_rank():
 def test_one_of_several_commands_on_the_endpoints_machine_is_first(tmp_path):
     meeting = rendezvous.parse({"rdzv-backend": "c10d", "rdzv-id": str(tmp_path)}, 2, print)
     with rendezvous.claim_node(meeting, 2) as one, rendezvous.claim_node(meeting, 2) as two:
-        assert (one.first, two.first, one.name < two.name) == (True, False, True)
+        assert (one.hosts_coordinator, two.hosts_coordinator, one.name < two.name) == (True, False, True)
 
 
 def test_a_taken_port_is_reported(capsys):
@@ -130,5 +130,5 @@ def test_an_option_of_a_newer_torchrun_is_accepted_and_named(capsys, monkeypatch
 def test_the_option_for_a_line_prefix_wins_over_its_variable(monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "unused")
     pairs, program = torchrun_form.parse(["--tee=3", "--log_line_prefix_template=${hostname} ${rank}:", "train.py"])
-    layout = read_request(Form.RANKS, dict(pairs), pairs, program).layout
+    layout = read_request(Form.RANKS, dict(pairs), pairs, program).output_layout
     assert layout.prefix_of(SimpleNamespace(rank=5, local_rank=0)) == f"{socket.gethostname()} 5:"

@@ -12,7 +12,7 @@ GIB = 1 << 30
 
 
 def lines(**held):
-    nodes = {name: LiveNode(held=one) for name, one in held.items()}
+    nodes = {name: LiveNode(held_memory=one) for name, one in held.items()}
     return [
         line.strip()
         for line in describe_status(decode_status(dict(job_view(running().job, 0.0, nodes))))

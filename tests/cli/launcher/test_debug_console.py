@@ -31,7 +31,7 @@ def test_ranks_get_the_terminal_in_turn_and_then_the_end_of_input(tmp_path):
         ranks[0].send(left=True)
         assert poll(11) == [[], []]
         assert poll(12) == [[], [""]]
-        assert console.active
+        assert console.holds_terminal
         console.update(decode_status({"attempt": 2}))
-        assert not console.active
+        assert not console.holds_terminal
     assert output.getvalue() == "> train.py(3)\n[rank 0] (Pdb) [rank 0] (Pdb) > train.py(3)\n[rank 1] (Pdb) "

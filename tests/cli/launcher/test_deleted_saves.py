@@ -25,9 +25,9 @@ def test_the_verdict_names_a_save_only_if_it_exists(make_run, tmp_path, capsys, 
     if exists:
         save.mkdir()
     folder = make_run("gpt2-0000aa")
-    folder.verdict.write_text(json.dumps(failed_with(save)))
+    folder.verdict_file.write_text(json.dumps(failed_with(save)))
 
-    Viewer(Target(folder.job, "gpt2", folder, ""), owner=False, as_json=True)._end({}, None)
+    Viewer(Target(folder.job, "gpt2", folder, ""), owns_job=False, as_json=True)._end({}, None)
     output = capsys.readouterr()
     assert output.err.count(str(save)) == mentions
     assert (str(save) in output.out) == exists

@@ -31,7 +31,7 @@ folder = RunFolder(Path(sys.argv[1]))
 start = lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)
 try:
     sys.exit(follow.Viewer(
-        Target(folder.job, "gpt2", folder, sys.argv[3]), owner=sys.argv[2] == "owner", as_json="json" in sys.argv,
+        Target(folder.job, "gpt2", folder, sys.argv[3]), owns_job=sys.argv[2] == "owner", as_json="json" in sys.argv,
         preempt_signals=frozenset({signal.SIGTERM, signal.SIGUSR1}),
     start=start if "own" in sys.argv else None).run())
 except ZrunError as error:
@@ -328,7 +328,7 @@ def test_the_cause_of_a_restart_is_printed_once(make_run, capsys, polled_in_time
     from zrun.cli.launcher.follow import Viewer
 
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
+    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)
     cause = "rank 1: killed by SIGKILL"
     incidents = [{"attempt": 1, "headline": cause}]
     viewer._show(decode_status({"state": "RUNNING", "attempt": 1}), 0)
@@ -350,7 +350,9 @@ def test_a_launch_does_not_repeat_a_warning_of_its_command(make_run, coordinator
     coordinator(host, warnings=["rank 0: accelerate is too new"])
     coordinator(launch, warnings=["rank 0: accelerate is too new", "rank 0: so is torch"], state="SUCCEEDED")
     monkeypatch.setattr(follow, "wait_for_coordinator", lambda *_: None)
-    viewer = follow.Viewer(lookup.Target(launch.job, "tool-sft", launch), owner=False, start=lambda: None, host=host)
+    viewer = follow.Viewer(
+        lookup.Target(launch.job, "tool-sft", launch), owns_job=False, start=lambda: None, host_run_folder=host
+    )
     assert viewer.run() == 0
     printed = [line for line in capsys.readouterr().err.splitlines() if "warning" in line]
     assert printed == ["zrun: warning: rank 0: so is torch"]
@@ -360,7 +362,7 @@ def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
     from zrun.cli.launcher.follow import Viewer
 
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
+    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)
     viewer._on_signal(signal.SIGTERM)
     viewer._on_signal(signal.SIGTERM)
     viewer._show(decode_status({"state": "STOPPING", "reason": "external SIGTERM received on a", "attempt": 1}), 0)
@@ -377,7 +379,7 @@ def test_a_signal_is_passed_on_before_the_run_directory_is_read(make_run, monkey
     monkeypatch.setattr(stopping.JobStopper, "send_pending", lambda _: done.append("sent"))
     monkeypatch.setattr(stopping, "running_launch", lambda _: done.append("read"))
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    follow.Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)._on_signal(signal.SIGTERM)
+    follow.Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)._on_signal(signal.SIGTERM)
     assert done == ["sent", "read"]
 
 
@@ -385,7 +387,7 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
     from zrun.cli.launcher.follow import Viewer
 
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owner=True)
+    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)
     viewer._display.show_line({"rank": 0, "msg": "zrun: warning: saves are slow"})
     viewer._show(decode_status({"state": "RUNNING", "attempt": 1, "warnings": ["rank 0: saves are slow"]}), 0)
     assert "".join(capsys.readouterr()).count("saves are slow") == 1
@@ -394,7 +396,7 @@ def test_a_rank_warning_is_printed_once(make_run, capsys):
 def test_a_warning_that_many_ranks_share_is_printed_once(capsys):
     from zrun.cli.launcher.follow import Viewer
 
-    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owns_job=True)
     viewer._skip_past(decode_status({"warnings": ["rank 3 is old"]}))
     warnings = ["rank 4 is old", *(f"rank {rank}: shared" for rank in range(64)), "rank 12: its own"]
     viewer._show(decode_status({"state": "SUCCEEDED", "warnings": warnings}), 0)
@@ -405,7 +407,7 @@ def test_a_warning_that_many_ranks_share_is_printed_once(capsys):
 def test_a_run_that_gives_way_to_a_new_one_prints_no_verdict(capsys, gives_way):
     from zrun.cli.launcher.follow import Viewer
 
-    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True, gives_way=lambda: gives_way)
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owns_job=True, should_omit_verdict=lambda: gives_way)
     assert viewer._end({"job": "gpt2-0000aa", "state": "FAILED"}, None) == 100
     assert (capsys.readouterr().err == "") is gives_way
 
@@ -413,7 +415,7 @@ def test_a_run_that_gives_way_to_a_new_one_prints_no_verdict(capsys, gives_way):
 def recovery_lines(capsys, stage_s, nodes=("a",)):
     from zrun.cli.launcher.follow import Viewer
 
-    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owner=True)
+    viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owns_job=True)
     incidents, attempts = [{"attempt": 1, "headline": "killed"}], [{"nodes": ["a"]}, {"nodes": list(nodes)}]
     stages = [
         (1, "RECOVERING", "killed; waiting for the workers on a to exit"),
@@ -456,6 +458,6 @@ def test_a_resumed_command_shows_only_new_events(make_run, coordinator, write_lo
     write_log(folder, 1, 1, ["old traceback"])
     coordinator(folder)
     monkeypatch.setattr(Viewer, "_follow", follow)
-    Viewer(lookup.Target(folder.job, "gpt2", folder), owner=False, continued=True).run()
+    Viewer(lookup.Target(folder.job, "gpt2", folder), owns_job=False, has_earlier_attempts=True).run()
     shown = "".join(capsys.readouterr())
     assert ("RECOVERING: new crash" in shown, "new risk" in shown, " old " in shown) == (True, True, False)

@@ -34,7 +34,7 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
     new, ended = first_node.FirstNodeJob(folder.job, "http://first:2", "new", folder.root, submitted), []
     agent = SimpleNamespace(poll=iter([None, None, 0]).__next__, send_signal=ended.append)
     display, signals = SimpleNamespace(show_new_lines=bool), SimpleNamespace(wait=lambda _: [])
-    old.publish(folder)
+    old.publish_coordinator(folder)
     command = NodeCommand(folder.root)
     folders = (RunFolder(folder.root / place),)
     joined_agent.JoinedAgent(agent, command, old, folders, lambda: new).follow(display, signals)
@@ -45,7 +45,7 @@ def test_the_agent_is_kept_only_if_it_can_reach_the_same_journal(folder, monkeyp
 
 def test_a_shared_run_directory_is_left_to_the_first_node(folder):
     folder.spec_json.write_text("{}")
-    first_node.FirstNodeJob(folder.job, "http://first:1", "token", folder.root, None).publish(folder)
+    first_node.FirstNodeJob(folder.job, "http://first:1", "token", folder.root, None).publish_coordinator(folder)
     join._note_state(folder, "train", JobState.RUNNING, "joined")
     assert list(folder.root.iterdir()) == [folder.spec_json]
 

@@ -18,12 +18,12 @@ SCRIPT = "import signal, sys; signal.signal(signal.SIGUSR1, {handler}); print(fl
 @pytest.mark.parametrize(("handler", "notices"), [("signal.SIG_DFL", 1), ("print", 0)])
 def test_a_warning_that_finds_no_handler_is_reported_once(make_run, capsys, handler, notices):
     folder = make_run("gpt2-0000aa", state="RUNNING")
-    viewer = Viewer(Target(folder.job, "gpt2", folder, ""), owner=True, task=TaskSignals(""))
+    viewer = Viewer(Target(folder.job, "gpt2", folder, ""), owns_job=True, srun_task_signals=TaskSignals(""))
     command = [sys.executable, "-c", SCRIPT.format(handler=handler)]
 
     with subprocess.Popen(command, env={env.TASK: "1"}, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
         script.stdout.readline()
-        viewer.task.update({"nodes": [{"node": "a", "ranks": [{"pid": script.pid}]}]})
+        viewer.srun_task_signals.update({"nodes": [{"node": "a", "ranks": [{"pid": script.pid}]}]})
         viewer._on_signal(signal.SIGUSR1)
         viewer._on_signal(signal.SIGUSR1)
     assert capsys.readouterr().err.count(NOTICE) == notices

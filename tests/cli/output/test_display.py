@@ -44,6 +44,6 @@ def test_a_large_backlog_is_shown_before_the_next_attempt(make_run, write_log):
 
     reader = RankLines(folder)
     steps = []
-    while lines := list(reader.new()):
+    while lines := list(reader.read_new_lines()):
         steps += [line["step"] for line in lines]
     assert steps == list(range(15))

@@ -130,9 +130,9 @@ def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
     suspicion = structs.replace(suspects(1), roll_call=call, collective="all_reduce #166")
     play = running().given(suspicion, After(1), structs.replace(suspicion, where="train.py:12"), After(28.9))
     play.now += 0.5  # long enough for a notification, and the patience has not fired yet
-    waiting = row(0, 61, coll_seq=219)
+    waiting = row(0, 61, collectives_entered=219)
     rows = [replace(waiting, flags=waiting.flags | RowFlag.IN_COLLECTIVE), row(1, 61)]
-    views = render(play, capsys, rows, {0: [GroupPosition(0, 166, "all_reduce", 4, inside=True)]})
+    views = render(play, capsys, rows, {0: [GroupPosition(0, 166, "all_reduce", 4, is_inside_collective=True)]})
     for name in ("console", "status", "incidents", "top", "dashboard", "webhook", "events"):
         assert "train.py:12" in views[name], name
         assert "all_reduce #166" in views[name], name
@@ -239,7 +239,7 @@ def test_running_out_of_memory_is_told_once_with_advice_on_memory(capsys):
 )
 def test_the_advice_fits_the_cause(failure, advice, capsys):
     play = running().given(verified(1, 60))
-    while not play.job.over:
+    while not play.job.has_ended:
         goes_on(fails(play, play.job.attempt, failure, step=60).given(After(100)), play.job.attempt, 50)
     assert render(play, capsys)["verdict"].splitlines()[-1].split(maxsplit=1)[1].startswith(advice)
 
@@ -264,7 +264,10 @@ def test_a_script_that_cannot_start_is_not_called_recovering(error, capsys):
 def test_a_second_fault_without_progress_is_called_a_recovery_only_if_it_is_one(failure, recoveries, capsys):
     play = goes_on(fails(running().given(verified(1, 60)), 1, failure, step=60), 2, 50)
     console = render(fails(play, 2, failure, step=60), capsys)["console"]
-    assert (play.job.restarts + (not play.job.over), console.count("RECOVERING: rank 1")) == (recoveries, recoveries)
+    assert (play.job.restarts + (not play.job.has_ended), console.count("RECOVERING: rank 1")) == (
+        recoveries,
+        recoveries,
+    )
 
 
 @pytest.mark.parametrize(("steps", "wait_s", "shown"), [(60, 0, True), (0, 4.9, False), (0, 5.1, True)])
@@ -280,7 +283,7 @@ def test_a_line_that_was_held_back_has_the_time_at_which_its_stage_began(stage, 
     play = running().given(ended("a", 1, killed(1, step=1)), heard("a", "failed", 1, step=0))
     if stage == "STARTING":
         play.given(heard("a", "idle", 1), After(10), heard("a", "running", 2))
-    viewer, status = Viewer(Target(play.job.job, "", None), owner=True), as_json(job_view(play.job, play.now, {}))
+    viewer, status = Viewer(Target(play.job.job, "", None), owns_job=True), as_json(job_view(play.job, play.now, {}))
     noon = time.mktime((2026, 1, 1, 12, 0, 0, 0, 0, -1))
     for now in (0.0, 6.0):
         monkeypatch.setattr(time, "time", lambda now=now: noon + now)
@@ -293,7 +296,7 @@ def test_a_line_that_was_held_back_has_the_time_at_which_its_stage_began(stage, 
 @pytest.mark.parametrize("max_restarts", [0, 5])
 def test_a_cause_is_printed_once_if_a_second_rank_fails_before_the_first_poll(max_restarts, capsys):
     play = running(spec_of(restart=Restart(max_restarts=max_restarts))).given(verified(1, 60), ended("a", 1, raised(0)))
-    viewer = Viewer(Target(play.job.job, "", None), owner=True)
+    viewer = Viewer(Target(play.job.job, "", None), owns_job=True)
     for event in (ended("a", 1, raised(0), raised(1)), After(2)):
         viewer._show(decode_status(as_json(job_view(play.given(event).job, play.now, {}))), play.now)
     assert capsys.readouterr().err.count("bad sample") == 1
@@ -354,7 +357,7 @@ def test_a_resume_under_observe_warns_before_the_first_step_that_nothing_is_rest
 )
 def test_a_stall_is_called_a_pause_only_if_the_ranks_went_on(then, unresolved, capsys):
     play = running().given(verified(1, 60), suspects(1), After(20), *then)
-    assert play.job.over
+    assert play.job.has_ended
     views = render(play, capsys)
     for name in ("status", "incidents", "verdict"):
         assert ("suspected hang of rank 1" in views[name], "pause" in views[name]) == (unresolved, not unresolved), name
@@ -396,7 +399,7 @@ def test_the_step_after_the_last_one_is_not_counted(capsys):
 @pytest.mark.parametrize("attached_late", [False, True])
 def test_the_resume_is_printed_once_however_soon_the_job_moves_on(then, attached_late, capsys):
     play = fails(running().given(verified(1, 60)), 1, killed(1), step=60).given(After(10), heard("a", "running", 2))
-    viewer = Viewer(Target(play.job.job, "", None), owner=True)
+    viewer = Viewer(Target(play.job.job, "", None), owns_job=True)
     if not attached_late:
         viewer._show(decode_status(as_json(job_view(play.job, play.now, {}))), play.now)
     play.given(started(2, 50), *then)

@@ -17,7 +17,7 @@ WAIT = FindingReported(1, Finding("slow", "waits-for-data", TEXT, hint="use work
 
 
 def status_of(play, sees=SEES_READS | SEES_WAITS, data_s=88.0):
-    node = LiveNode(accounts={0: Account(sees, 500, 100.0, (data_s, 0, 0, 2, 0, 0, 0))})
+    node = LiveNode(time_accounts={0: Account(sees, 500, 100.0, (data_s, 0, 0, 2, 0, 0, 0))})
     return decode_status(job_view(play.job, play.now, {"a": node}))
 
 

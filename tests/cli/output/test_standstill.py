@@ -28,7 +28,11 @@ from zrun.decisions.views.goodput import goodput
 from zrun.decisions.views.standstill import LARGE_EVERY_S, StandstillWatch
 from zrun.spec.job import Watchdog
 
-IN_BARRIER = {"flags": RowFlag.ALIVE | RowFlag.STEPPING | RowFlag.IN_COLLECTIVE, "coll_op": "barrier", "coll_seq": 7}
+IN_BARRIER = {
+    "flags": RowFlag.ALIVE | RowFlag.STEPPING | RowFlag.IN_COLLECTIVE,
+    "coll_op": "barrier",
+    "collectives_entered": 7,
+}
 
 
 class Run:
@@ -55,8 +59,8 @@ class Run:
 
     def stand(self, seconds, since=0):
         for age_s in range(since + 1, since + seconds + 1):
-            waiting = [{"age_s": age_s, **IN_BARRIER}] * (self.nodes - 1)
-            self.report({"age_s": age_s, "phase": Phase.EVAL}, *waiting)
+            waiting = [{"progress_age_s": age_s, **IN_BARRIER}] * (self.nodes - 1)
+            self.report({"progress_age_s": age_s, "phase": Phase.EVAL}, *waiting)
         return self
 
     def status(self):
@@ -131,14 +135,14 @@ def test_goodput_falls_during_a_standstill_and_does_not_jump_up_at_a_stop(run):
     for node in run.sim.nodes.values():
         node.says.clear()
     run.sim.passes(3.0)
-    assert run.job.state.over
+    assert run.job.state.has_ended
     assert run.job.views.verdict()["goodput"] <= readings[-1][0]
 
 
 def test_an_evaluation_on_one_rank_has_no_speed_but_is_no_standstill(run):
     before = run.status()["goodput"]
     for age_s in range(1, 21):
-        run.report({"phase": Phase.EVAL}, {"age_s": age_s, **IN_BARRIER})
+        run.report({"phase": Phase.EVAL}, {"progress_age_s": age_s, **IN_BARRIER})
     assert re.fullmatch(r"step 205/9000  no step for \d\ds", run.texts()["progress"])
     assert re.search(r"0 +n1 +ok .*\n +1 +n2 +waiting ", run.texts()["status"])
     assert run.status()["goodput"] > before
@@ -150,21 +154,21 @@ def test_long_steps_keep_their_speed(tmp_path):
         speeds = []
         for second in range(150):
             run.step += second % 30 == 0
-            run.report(*[{"age_s": second % 30, "step_s": 30.0}] * 2)
+            run.report(*[{"progress_age_s": second % 30, "step_s": 30.0}] * 2)
             speeds.append(run.status()["steps_per_s"])
         assert None not in speeds[60:]
 
 
 @pytest.mark.parametrize(("cpu", "stalled"), [(0.0, True), (1.0, False)])
 def test_before_the_first_step_only_idle_ranks_stand_still(run, cpu, stalled):
-    loading = {"step": 0, "step_s": 0.0, "phase": Phase.SETUP, "age_s": 90.0, "cpu": cpu}
-    run.report(loading, loading | IN_BARRIER | {"cpu": 1.0})
+    loading = {"step": 0, "step_s": 0.0, "phase": Phase.SETUP, "progress_age_s": 90.0, "cpu_cores_used": cpu}
+    run.report(loading, loading | IN_BARRIER | {"cpu_cores_used": 1.0})
     run.sim.passes(1.0)
     assert bool(run.status()["no_progress_s"]) is stalled
 
 
 def test_ranks_that_leave_the_work_to_other_processes_never_stand_still(run):
-    run.report(*[{"age_s": 900.0, "flags": RowFlag.ALIVE | RowFlag.UNSEEN}] * 2)
+    run.report(*[{"progress_age_s": 900.0, "flags": RowFlag.ALIVE | RowFlag.UNSEEN}] * 2)
     run.sim.passes(1.0)
     assert run.status()["no_progress_s"] is None
 
@@ -182,7 +186,7 @@ def test_a_suspected_hang_in_which_the_job_is_stopped_stays_unproductive():
     play = running().given(verified(1, 50), After(20.0), suspects(1, blind_s=2.0), After(8.0))
     before = goodput(play.job, play.now, 50)
     play.given(asks("stop"), heard("a", "idle", 1, step=50))
-    assert play.job.over
+    assert play.job.has_ended
     assert goodput(play.job, play.now, 50) <= before
 
 

@@ -18,7 +18,7 @@ from tests.coordinator.conftest import FakeAgent, Served, still_served
 from tests.support.coordinator.site import Site
 from websockets.exceptions import ConnectionClosed
 
-from zrun.coordinator.api.agents import join
+from zrun.coordinator.api.agents import register_connection
 from zrun.coordinator.timers import Sweep
 from zrun.core.errors import ProtocolError
 from zrun.core.ipc.rows import ROW
@@ -96,8 +96,8 @@ def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json
     lone: Site, told: list[JobReport], at: float, address: str
 ) -> None:
     cluster = lone.cluster
-    boot = f"boot{cluster.pipeline.events}-{time.monotonic_ns()}"
-    link = join(cluster, Hello(PROTOCOL, "odd", boot, "test"))
+    boot = f"boot{cluster.pipeline.event_count}-{time.monotonic_ns()}"
+    link = register_connection(cluster, Hello(PROTOCOL, "odd", boot, "test"))
     for serial, job_report in enumerate(told, 1):
         report = NodeReport(
             "odd", boot, serial, 0, {"toy-0001": job_report, "none": job_report}, Vitals(), at, address=address
@@ -106,9 +106,9 @@ def test_any_well_formed_report_keeps_the_sweep_running_and_responses_valid_json
             heard = decode_up(encode(report))
             assert isinstance(heard, NodeReport)
             cluster.report(link, heard)
-        cluster.committed(lone.journal.n)
+        cluster.handle_commit(lone.journal.n)
     Sweep(cluster).run()
-    cluster.committed(lone.journal.n)
+    cluster.handle_commit(lone.journal.n)
     for path in ("/api/jobs", "/api/jobs/toy", "/api/jobs/toy/describe", "/api/jobs/toy/incidents", "/metrics"):
         answer = lone.get(path)
         assert answer.status_code == 200, (path, answer.text)

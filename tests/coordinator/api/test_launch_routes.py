@@ -56,9 +56,9 @@ def test_the_status_is_that_of_the_full_api(tmp_path, monkeypatch):
     monkeypatch.setattr(type(views), "status", lambda _: status)
     with site.client, TestClient(site.app, base_url=HERE) as api:
         site.gated.mount(NO_API)
-        site.gated.wanted.clear()  # the test client's lifespan request has set it
+        site.gated.api_requested.clear()  # the test client's lifespan request has set it
         assert site.get(JOB).json() == api.get(JOB).json()
-        assert not site.gated.wanted.is_set()
+        assert not site.gated.api_requested.is_set()
         assert site.get("/api/jobs/unknown").status_code == 500
-        assert site.gated.wanted.is_set()
+        assert site.gated.api_requested.is_set()
     site.file_writer.close()

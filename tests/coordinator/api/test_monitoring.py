@@ -18,8 +18,8 @@ from ruamel.yaml import YAML
 from tests.coordinator.conftest import eventually, rows
 from tests.support.coordinator.site import Site
 
-from zrun.coordinator.api.agents import join
-from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.coordinator.api.agents import register_connection
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
 from zrun.core.ipc.time_account import SEES_READS, Account
 from zrun.core.states import FaultClass
 from zrun.decisions.hang.straggler_report import Straggler
@@ -46,13 +46,13 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """/metrics of a job with a node, a fault behind it and a slow rank."""
     site = Site(tmp_path_factory.mktemp("site"))
     cluster = site.cluster
-    link = join(cluster, Hello(PROTOCOL, "n1", "b", "test"))
+    link = register_connection(cluster, Hello(PROTOCOL, "n1", "b", "test"))
     job = cluster.jobs["toy-0001"]
 
     def report(serial: int, **fields: Any) -> None:
         vitals = Vitals(memory_bytes=100, memory_free_bytes=60, gpu_readings=(GpuReading(0, 0.5, 10, 80),))
         cluster.report(link, NodeReport("n1", "b", serial, serial, {job.id: JobReport(**fields)}, vitals, time.time()))
-        cluster.committed(site.journal.n)
+        cluster.handle_commit(site.journal.n)
 
     report(1, doing=Doing.IDLE, attempt=0, seen=0)
     report(
@@ -60,7 +60,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         doing=Doing.RUNNING,
         attempt=1,
         seen=1,
-        rows=rows(7, age_s=2.5),
+        rows=rows(7, progress_age_s=2.5),
         resumed_step=0,
         usage=NodeUsage((RankUsage(0, 50, 5, 900, 4096, 7), RankUsage(1, 70, 5, 800, 1024, 6)), 3, 64),
         checkpoints=[CheckpointInfo(4, "e0-s000004-00000007", "/x/step-000004", 10, 0.1)],
@@ -70,10 +70,10 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             1, 1, FaultClass.CRASH, 3.0, "rank 1 killed", closed_at=5.0, detected_s=0.25, recovered_s=1.5, steps_lost=3
         )
     )
-    job.watch.stragglers.current = [Straggler((3,), "n1", 1.6, 0.2, 50)]
+    job.watchdog_state.straggler_detector.current = [Straggler((3,), "n1", 1.6, 0.2, 50)]
     job.state.findings["data"] = FindingRecord(1, 4.0, Finding("slow", "waits-for-data", "ranks wait for data"))
     account = Account(SEES_READS, 500, 100.0, (88, 0, 0, 2, 0, 0, 0))
-    with patch.object(type(job.watch), "mean_account", return_value=account):
+    with patch.object(type(job.watchdog_state), "mean_account", return_value=account):
         text = site.get("/metrics").text
     yield text
     site.file_writer.close()
@@ -165,7 +165,7 @@ def test_the_page_on_monitoring_names_every_metric(samples: dict[str, list[Any]]
 def test_a_real_prometheus_scrapes_a_coordinator_with_the_file_we_ship(serve: Any, tmp_path: Path) -> None:
     served = serve()
     token = tmp_path / "zrun.token"
-    token.write_text(derive(served.token, Grant(Scope.VIEWER)) + "\n")
+    token.write_text(derive_scoped_token(served.token, Grant(Scope.VIEWER)) + "\n")
     shipped = (MONITORING / "prometheus.yml").read_text()
     config = shipped.replace("/etc/prometheus/zrun.token", str(token)).replace(
         "127.0.0.1:7777", f"127.0.0.1:{served.port}"

@@ -56,7 +56,7 @@ def restart(sim, statement=None, **options):
 )
 def test_the_other_job_is_rebuilt_unchanged(sim, row, damage):
     cluster = restart(sim, f"UPDATE events SET {damage} WHERE {row}")
-    assert list(cluster.jobs) == list(cluster.live) == ["good-0001"]
+    assert list(cluster.jobs) == list(cluster.unfinished_jobs) == ["good-0001"]
     assert cluster.jobs["good-0001"].state == sim.cluster.jobs["good-0001"].state
 
 

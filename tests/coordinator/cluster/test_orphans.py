@@ -31,7 +31,7 @@ def test_an_orphan_is_stopped_after_a_save_and_no_job_starts_beside_it(sim: Simu
     sim.commit()
     new = sim.submit("new")
     sim.passes(3.0)
-    ending = sim.cluster.book.nodes["n1"].jobs[lost.id].ending
+    ending = sim.cluster.order_book.nodes["n1"].jobs[lost.id].ending
     assert ending is not None
     assert (ending.how, ending.within_s) == ("save", 120.0)
     assert "lost-0001 is still running there" in new.state.reason
@@ -48,15 +48,15 @@ def test_an_agent_reporting_unlimited_orphans_does_not_exhaust_memory(sim: Simul
         node.obeys = False
         node.jobs = {f"j{turn}-{number:04x}": JobReport(Doing.RUNNING, 1, 1) for number in range(MAX_ORDERS_PER_NODE)}
         node.turn()
-    assert len(sim.cluster.book.nodes["n1"].jobs) == MAX_ORDERS_PER_NODE
+    assert len(sim.cluster.order_book.nodes["n1"].jobs) == MAX_ORDERS_PER_NODE
 
 
 def test_a_job_that_cannot_be_journaled_is_not_accepted(site: Site, tmp_path: Path) -> None:
     """A restart would forget it, and end what it runs."""
     wanted = {"spec": spec_to_dict(JobSpec(name="new", run=["x.py"])), "run_dir": str(tmp_path / "new-0001")}
-    site.cluster.journal_trouble("database or disk is full")
+    site.cluster.set_journal_error("database or disk is full")
     refused = site.client.post("/api/jobs", json=wanted, headers=site.bearer)
     assert (refused.status_code, "disk is full" in refused.text) == (409, True)
     assert not (tmp_path / "new-0001").exists()
-    site.cluster.journal_trouble(None)
+    site.cluster.set_journal_error(None)
     assert site.client.post("/api/jobs", json=wanted, headers=site.bearer).status_code == 201

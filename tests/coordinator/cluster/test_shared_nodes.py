@@ -61,10 +61,10 @@ def test_a_job_grows_back_after_a_late_report_from_its_lost_node(two):
     job, lost = two.submit("elastic", 1, 2), two.nodes["n2"]
     two.passes(8.0)
     lost.cut(noticed=False)
-    late = two.cluster.table.nodes["n2"].report
+    late = two.cluster.node_table.nodes["n2"].report
     two.passes(45.0)
     assert (two.on(job), job.state.attempt) == (["n1"], 2)
-    two.cluster.report(two.cluster.links["n2"], replace(late, serial=late.serial + 1000))  # retransmitted by TCP
+    two.cluster.report(two.cluster.agent_links["n2"], replace(late, serial=late.serial + 1000))  # retransmitted by TCP
     assert job.state.nodes["n2"].doing is Doing.RUNNING
     lost.comes_back(rebooted=True)
     two.passes(5.0)
@@ -103,8 +103,8 @@ def test_an_order_that_a_dead_machine_never_answered_is_given_to_another_one(two
     two.nodes["n1"].dies(noticed=False)
     two.passes(1.0)
     job = two.submit("toy")
-    assert job.state.current is not None
-    assert job.state.current.nodes == ("n1",)
+    assert job.state.latest_attempt is not None
+    assert job.state.latest_attempt.nodes == ("n1",)
     two.passes(8.0)
     assert two.on(job) == ["n2"]
 
@@ -148,7 +148,7 @@ def test_the_time_that_a_job_waits_for_nodes_is_not_part_of_its_max_duration(two
     two.passes(20.0)
     assert two.on(job) == ["n1"]
     two.passes(20.0)
-    assert (job.state.over, job.state.timed_out) == (True, True)
+    assert (job.state.has_ended, job.state.timed_out) == (True, True)
 
 
 def test_jobs_share_a_node_by_gpus_whatever_happens_to_others(tmp_path: Path) -> None:
@@ -176,7 +176,7 @@ def test_a_preempted_job_that_is_resumed_continues_elsewhere_while_its_old_node_
     two.passes(3.0)
     two.nodes["n1"].more = {"leaving_in_s": 500.0}
     two.passes(3.0)
-    assert job.state.over
+    assert job.state.has_ended
     blocking = two.submit("other")
     two.passes(3.0)
     two.tell(job, "resume")
@@ -214,7 +214,7 @@ def test_a_flapping_node_is_quarantined(two: SimulatedCluster) -> None:
         two.tell(job, "restart")
         two.passes(5.0)
     assert [incident.fault for incident in job.state.incidents] == ["node", "membership", "membership"]
-    assert "quarantined" in two.cluster.closed(two.cluster.table.nodes["n2"])
+    assert "quarantined" in two.cluster.why_node_unavailable(two.cluster.node_table.nodes["n2"])
     assert two.on(job) == ["n1"]
 
 
@@ -232,7 +232,7 @@ def test_a_node_that_cannot_start_a_job_which_runs_elsewhere_counts_a_fault(two:
     two.nodes["n2"].says.clear()
     two.passes(8.0)
     assert two.on(job) == ["n1"]
-    assert len(two.cluster.roster.conduct["n2"].strikes) == 1
+    assert len(two.cluster.node_registry.conduct["n2"].strikes) == 1
     assert two.on(two.submit("other")) == []
     two.passes(3.0)
     assert [len(node.plans) for node in two.nodes.values()] == [1, 1], "another job may have it"

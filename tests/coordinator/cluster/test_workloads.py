@@ -3,7 +3,7 @@
 import pytest
 from tests.support.coordinator.world import World
 
-from zrun.coordinator.api.agents import handle_frame, leave
+from zrun.coordinator.api.agents import handle_frame, unregister_connection
 from zrun.coordinator.cluster.workloads import DELETED_AFTER_S
 from zrun.core.states import JobState
 from zrun.decisions.job.membership.placement import WORKLOAD
@@ -35,6 +35,6 @@ def test_waiting_job_ends_when_its_pods_are_gone(make_world, workload, state):
     world = make_world(workload, workload, nodes_min=2, nodes_max=2)
     world.pass_time(DELETED_AFTER_S + 5)
     assert world.job.state.state == JobState.PENDING
-    leave(world.cluster, world.link, "deleted")
+    unregister_connection(world.cluster, world.link, "deleted")
     world.pass_time(DELETED_AFTER_S + 5)
     assert world.job.state.state == state

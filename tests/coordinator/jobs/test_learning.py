@@ -30,7 +30,7 @@ def taught(tmp_path: Path, file_writer: FileWriter, spec: JobSpec = SPEC) -> Tim
 def test_learned_timings_are_reloaded(tmp_path: Path, file_writer: FileWriter) -> None:
     taught(tmp_path, file_writer).save(TAUGHT, SPEC, 10.0)
     assert file_writer.drain(5)
-    assert taught(tmp_path, file_writer).learned == TAUGHT
+    assert taught(tmp_path, file_writer).learned_timings == TAUGHT
 
 
 def test_learned_timings_are_checked_periodically(tmp_path: Path, file_writer: FileWriter) -> None:
@@ -46,8 +46,11 @@ def test_other_limits_do_not_change_a_jobs_pace_and_another_script_does(
 ) -> None:
     taught(tmp_path, file_writer).save(TAUGHT, SPEC, 10.0)
     assert file_writer.drain(5)
-    assert taught(tmp_path, file_writer, JobSpec("toy", ["train.py"], watchdog=Watchdog(step_s=9.0))).learned == TAUGHT
-    assert taught(tmp_path, file_writer, JobSpec("toy", ["train.py", "--big"])).learned is None
+    assert (
+        taught(tmp_path, file_writer, JobSpec("toy", ["train.py"], watchdog=Watchdog(step_s=9.0))).learned_timings
+        == TAUGHT
+    )
+    assert taught(tmp_path, file_writer, JobSpec("toy", ["train.py", "--big"])).learned_timings is None
 
 
 @pytest.mark.parametrize(
@@ -66,6 +69,6 @@ def test_an_invalid_timings_file_is_ignored(tmp_path: Path, file_writer: FileWri
     assert file_writer.drain(5)
     path = tmp_path / FILE
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
-    assert taught(tmp_path, file_writer).learned is None
+    assert taught(tmp_path, file_writer).learned_timings is None
     path.write_text("{")
-    assert taught(tmp_path, file_writer).learned is None
+    assert taught(tmp_path, file_writer).learned_timings is None

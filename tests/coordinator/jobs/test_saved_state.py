@@ -36,7 +36,7 @@ def test_events_covered_by_a_saved_state_are_not_replayed(tmp_path: Path) -> Non
     again = Journal(tmp_path / "journal.db")
     assert again.saved_states("now") == [StateRow("a", 3, "now", b"state")]
     assert [(entry.n, entry.job) for entry in again.replay()] == [(2, "b"), (4, "b"), (5, "a"), (6, "b")]
-    assert (again.last_n, again.last_at) == (6, 5.0)
+    assert (again.last_event_number, again.last_event_at) == (6, 5.0)
     again.close()
     newer = Journal(tmp_path / "journal.db")
     assert newer.saved_states("of another version") == []

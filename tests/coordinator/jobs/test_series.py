@@ -68,7 +68,7 @@ def test_time_in_saves_is_counted_and_all_of_it_is_there_after_a_restart(
     series.save(1.5, over=False)
     assert file_writer.drain(10)
     again = Series(folder, file_writer)
-    assert (again.saves.seconds, again.newest()) == ({1: 0.5}, series.newest())
+    assert (again.save_time.seconds, again.newest()) == ({1: 0.5}, series.newest())
     (folder.root / FILE).write_text(json.dumps({"every_s": 1, "saving_s": 0, "columns": {"at_s": [1], "step": []}}))
     assert Series(folder, file_writer).newest() == {}, "a file of another make is no harm"
 
@@ -158,15 +158,15 @@ def test_the_speed_is_in_wall_time_and_of_the_last_half_hour_of_one_attempt(tmp_
     series = Series(RunFolder(tmp_path), file_writer)
     series.sample(0.0, 1, rows(1, step_s=0.0), {})
     series.sample(300.0, 1, rows(2), {})
-    assert series.speed.steps_per_s is None
+    assert series.speed_meter.steps_per_s is None
     for step in range(3, 1003):  # each reports 50 ms, takes 0.5 s, and every hundredth is followed by an evaluation
         series.sample(300 + (step - 2) / 2 + 50 * ((step - 2) // 100), 1, rows(step), {})
-    assert series.speed.steps_per_s == 1.0
+    assert series.speed_meter.steps_per_s == 1.0
     for step in range(1003, 2000):
         series.sample(1300 + 4 * (step - 1002), 1, rows(step), {})
-    assert series.speed.steps_per_s == 0.25
+    assert series.speed_meter.steps_per_s == 0.25
     series.sample(6000.0, 2, b"", {})
-    assert series.speed.steps_per_s is None
+    assert series.speed_meter.steps_per_s is None
     series.sample(6010.0, 2, rows(3000), {})
     series.sample(6020.0, 2, rows(3050), {})
-    assert series.speed.steps_per_s == 5.0
+    assert series.speed_meter.steps_per_s == 5.0

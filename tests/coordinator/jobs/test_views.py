@@ -14,7 +14,7 @@ from zrun.wire.report import Doing
 def test_a_job_whose_only_suspicion_was_a_healthy_pause_has_a_verdict():
     play = running()
     play.given(stall(busy=True), suspects(1, cleared=True))
-    series = SimpleNamespace(loss=None, saves=SimpleNamespace(seconds={}))
+    series = SimpleNamespace(loss=None, save_time=SimpleNamespace(seconds={}))
     views = JobViews(play.job, 0.0, SimpleNamespace(nodes={}), None, None, series)
     assert len(play.job.incidents) == 1
     assert views.verdict()["incidents"] == []

@@ -81,7 +81,7 @@ def write(path: Path, *events: object) -> None:
     journal.start(Listener(done, done.say))
     for event in events:
         journal.append("a-1234", 1.5, event)  # type: ignore[arg-type]
-    done.wait_for(journal.last_n)
+    done.wait_for(journal.last_event_number)
     journal.close()
 
 
@@ -123,7 +123,7 @@ def test_a_damaged_file_is_refused_with_a_hint(tmp_path: Path) -> None:
 def test_a_full_disk_is_not_called_damage(tmp_path: Path) -> None:
     """Whoever moved the journal away for it would lose every job."""
     store = SqliteStore(tmp_path / "journal.db")
-    assert store.damaged("database or disk is full").hint.startswith("free disk space")
+    assert store.unreadable_error("database or disk is full").hint.startswith("free disk space")
     store.close()
 
 

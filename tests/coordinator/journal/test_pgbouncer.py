@@ -58,7 +58,7 @@ def write(store, n, text):
 def test_a_live_leader_stays_and_a_deposed_one_writes_nothing(store, clock, kit, first, second):
     old, new = store(first), store(second)
     assert old.try_to_lead()
-    old.serving("http://old", "")
+    old.set_published_address("http://old", "")
     for n in range(1, 8):
         write(old, n, b"old")
         clock.now += 1
@@ -87,13 +87,13 @@ def test_a_leader_frozen_inside_a_transaction_is_replaced(store, clock):
     with pytest.raises(sa.exc.SQLAlchemyError), old._writing():
         assert new.try_to_lead()
     with pytest.raises(LeadLostError):
-        old.beat()
+        old.do_periodic_work()
 
 
 def test_a_reused_pid_is_not_terminated_and_lost_commits_end_the_term(store, urls, clock):
     leader, standby = store("direct"), store("direct")
     assert leader.try_to_lead()
-    leader.beat()
+    leader.do_periodic_work()
     with psycopg.connect(urls["direct"], autocommit=True) as other:
         changes = "jsonb_build_object('pid', pg_backend_pid(), 'beat', 0)"
         other.execute(f"UPDATE meta SET value = value::jsonb || {changes} WHERE key = 'leader'")
@@ -102,7 +102,7 @@ def test_a_reused_pid_is_not_terminated_and_lost_commits_end_the_term(store, url
             assert not standby.try_to_lead()
         assert other.execute("SELECT 1").fetchone() == (1,)
     with pytest.raises(LeadLostError, match="lost recent commits"):
-        leader.beat()
+        leader.do_periodic_work()
 
 
 def test_an_ignored_search_path_is_refused(server):

@@ -39,7 +39,11 @@ def test_a_lease_can_be_renewed_until_it_has_expired(world):
 
 def test_a_node_can_renew_only_its_own_lease(site):
     keys = Keys(site.bearer["Authorization"].removeprefix("Bearer "))
-    for token, status in ((keys.signed("zrun-node-a"), 409), (keys.signed("zrun-node-b"), 403), ("zrun-node-a.0", 401)):
+    for token, status in (
+        (keys.sign_node_credential("zrun-node-a"), 409),
+        (keys.sign_node_credential("zrun-node-b"), 403),
+        ("zrun-node-a.0", 401),
+    ):
         response = site.client.post("/api/agents?job=j&node=a&boot=b", headers={"Authorization": f"Bearer {token}"})
         assert response.status_code == status
 

@@ -7,7 +7,7 @@ import pytest
 from tests.coordinator.conftest import rows
 from tests.support.coordinator.world import World
 
-from zrun.coordinator.api.agents import handle_frame, join, leave
+from zrun.coordinator.api.agents import handle_frame, register_connection, unregister_connection
 from zrun.coordinator.nodes import death_probe
 from zrun.spec.job import Restart
 from zrun.wire.frames import encode
@@ -19,7 +19,7 @@ class Pair(World):
 
     def __init__(self, folder, peer_port):
         super().__init__(folder, nodes_min=2, nodes_max=2, restart=Restart())
-        self.links = {"n1": self.link, "n2": join(self.cluster, Hello(1, "n2", "b2", "test"))}
+        self.links = {"n1": self.link, "n2": register_connection(self.cluster, Hello(1, "n2", "b2", "test"))}
         self.peer_port, self.stepped_at = peer_port, self.now
         for node in self.links:
             self.send(node, {})
@@ -28,8 +28,8 @@ class Pair(World):
     def send(self, node, jobs):
         self.serial += 1
         link, where = self.links[node], {"address": "127.0.0.1", "peer_port": self.peer_port}
-        while not link.frames.empty():
-            link.frames.get_nowait()
+        while not link.outgoing_frames.empty():
+            link.outgoing_frames.get_nowait()
         handle_frame(
             self.cluster, link, encode(NodeReport(node, link.boot, self.serial, 0, jobs, Vitals(), 0.0, **where))
         )
@@ -39,15 +39,15 @@ class Pair(World):
         for _ in range(seconds):
             self.stepped_at = self.now if stepping else self.stepped_at
             step = int(self.stepped_at)
-            block = rows(step, coll_seq=step, coll_age_s=self.now - self.stepped_at)
+            block = rows(step, collectives_entered=step, coll_age_s=self.now - self.stepped_at)
             for node in reporting:
                 self.send(node, {self.job.id: JobReport(Doing.RUNNING, 1, 1, rows=block, resumed_step=0)})
             self.pass_time(1.0)
         return [node for incident in self.job.state.incidents for node in incident.lost_nodes]
 
     def disconnect(self, node, remote_host="127.0.0.1"):
-        leave(self.cluster, self.links[node], "its connection ended")
-        asyncio.run(death_probe.probe_agent(self.cluster, self.cluster.table.nodes[node], remote_host))
+        unregister_connection(self.cluster, self.links[node], "its connection ended")
+        asyncio.run(death_probe.probe_agent(self.cluster, self.cluster.node_table.nodes[node], remote_host))
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from zrun.client.lookup import Target
 from zrun.client.transport import Response
 from zrun.coordinator.server.auth import GRANT
 from zrun.coordinator.server.hidden_secrets import hide_secrets
-from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.scrubber import scrub_words
 from zrun.decisions.events import Command
@@ -30,13 +30,13 @@ SPEC = JobSpec(
     setup="login --token in-the-setup",
     restart=Restart(args=["--api-key=at-restart"]),
 )
-VIEWER = {"Authorization": f"Bearer {derive(TOKEN, Grant(Scope.VIEWER))}"}
+VIEWER = {"Authorization": f"Bearer {derive_scoped_token(TOKEN, Grant(Scope.VIEWER))}"}
 
 
 @pytest.fixture
 def job(site):  # noqa: F811
     for command in (Command("stop", who="private-value"), Command("resume", options={"spec": spec_to_dict(SPEC)})):
-        site.cluster.committed(site.cluster.emit("toy-0001", command))
+        site.cluster.handle_commit(site.cluster.emit("toy-0001", command))
     site.write_log(0, [line(1, msg=f"Namespace('private-value', '{HUB}')")])
     (site.folder / "spec.json").write_text(json.dumps(spec_to_dict(SPEC)))
     return site

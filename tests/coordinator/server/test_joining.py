@@ -67,10 +67,10 @@ def test_a_join_token_lets_one_node_in_once_and_gives_it_a_credential_of_its_own
 def test_a_join_token_expires() -> None:
     roster = NodeRegistry()
     roster.handle(JoinAllowed("d1", 60.0), 100.0)
-    assert roster.refusal("d1", "a", "a1", 159.0) == ""
-    assert "has expired" in roster.refusal("d1", "a", "a1", 160.0)
+    assert roster.token_refusal_reason("d1", "a", "a1", 159.0) == ""
+    assert "has expired" in roster.token_refusal_reason("d1", "a", "a1", 160.0)
     roster.handle(NodeJoined("d1", "a", "a1"), 120.0)
-    assert "used by node 'a'" in roster.refusal("d1", "b", "b1", 130.0)
+    assert "used by node 'a'" in roster.token_refusal_reason("d1", "b", "b1", 130.0)
     roster.handle(JoinAllowed("d2", 60.0), 200.0)
     assert list(roster.invitations) == ["d2"], "what has run out is forgotten"
 

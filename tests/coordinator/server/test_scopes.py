@@ -9,13 +9,13 @@ from tests.support.coordinator.site import AGENTS, HERE, TOKEN, Site, routes, si
 
 from zrun.coordinator.server.rate_limit import MAX_FAILURES, WINDOW_S, AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys, is_allowed
-from zrun.core.auth.tokens import Grant, Scope, derive, read
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token, read
 
 __all__ = ["site"]  # a fixture
 
 
 def bearer(scope: Scope, job: str = "", until: int = 0) -> dict[str, str]:
-    return {"Authorization": f"Bearer {derive(TOKEN, Grant(scope, job, until))}"}
+    return {"Authorization": f"Bearer {derive_scoped_token(TOKEN, Grant(scope, job, until))}"}
 
 
 def test_each_scope_opens_its_own_routes_and_no_other(site: Site) -> None:
@@ -52,8 +52,10 @@ def test_only_agents_and_admins_reach_the_agents_socket(site: Site) -> None:
 
 
 def test_a_viewers_dashboard_is_read_only(site: Site) -> None:
-    assert site.client.post("/login", json={"token": derive(TOKEN, Grant(Scope.AGENT))}).status_code == 401
-    assert site.client.post("/login", json={"token": derive(TOKEN, Grant(Scope.VIEWER))}).status_code == 204
+    assert site.client.post("/login", json={"token": derive_scoped_token(TOKEN, Grant(Scope.AGENT))}).status_code == 401
+    assert (
+        site.client.post("/login", json={"token": derive_scoped_token(TOKEN, Grant(Scope.VIEWER))}).status_code == 204
+    )
     ours = {"Origin": HERE}
     assert site.client.get("/api/jobs").status_code == 200
     assert site.client.post("/api/jobs/toy/stop", headers=ours).status_code == 403
@@ -69,8 +71,8 @@ def test_a_browser_may_change_nothing_from_elsewhere_even_with_a_token_or_at_the
 
 
 def test_a_token_reveals_no_other_token_and_cannot_be_altered() -> None:
-    given = derive(TOKEN, Grant(Scope.VIEWER, until=2000))
-    assert read(TOKEN, given, 1999) == Grant(Scope.VIEWER, until=2000)
+    given = derive_scoped_token(TOKEN, Grant(Scope.VIEWER, expires_at=2000))
+    assert read(TOKEN, given, 1999) == Grant(Scope.VIEWER, expires_at=2000)
     assert read(TOKEN, given, 2000) is None
     assert read(TOKEN[::-1], given, 1999) is None
     for changed in (
@@ -125,7 +127,7 @@ def test_a_valid_token_is_accepted_from_a_throttled_address(site: Site) -> None:
 
 def test_a_new_admin_token_ends_all_others() -> None:
     keys = Keys(TOKEN)
-    lesser = derive(TOKEN, Grant(Scope.VIEWER))
+    lesser = derive_scoped_token(TOKEN, Grant(Scope.VIEWER))
     assert keys.of_token(lesser, 0.0) == Grant(Scope.VIEWER)
     keys.replace("x" * 64)
     assert keys.of_token(lesser, 0.0) is None

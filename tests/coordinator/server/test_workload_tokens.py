@@ -4,7 +4,7 @@ import pytest
 from starlette.websockets import WebSocketDisconnect
 from tests.support.coordinator.site import AGENTS, TOKEN, site
 
-from zrun.core.auth.tokens import LOCKED_OUT_PATH, derive
+from zrun.core.auth.tokens import LOCKED_OUT_PATH, derive_scoped_token
 from zrun.core.auth.workload import Workload
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
@@ -14,7 +14,7 @@ from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
 __all__ = ["site"]  # a fixture
 
 OWN = Workload("My_Job", "0123-4567")
-BEARER = {"Authorization": f"Bearer {derive(TOKEN, OWN.grant())}"}
+BEARER = {"Authorization": f"Bearer {derive_scoped_token(TOKEN, OWN.grant())}"}
 
 
 def spec(name=OWN.name, uid=None):

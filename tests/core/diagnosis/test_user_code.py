@@ -30,12 +30,12 @@ CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))
     ],
 )
 def test_the_longest_path_wins_and_installed_code_is_not_user_code(file: str, theirs: bool) -> None:
-    assert CODE.has(file) is theirs
+    assert CODE.is_user_file(file) is theirs
 
 
 def test_a_script_inside_the_standard_library_is_the_users_all_the_same() -> None:
-    assert UserCode((f"{STDLIB}/mine/",)).has(f"{STDLIB}/mine/train.py")
-    assert not UserCode(("/",)).has(f"{STDLIB}/json/decoder.py")
+    assert UserCode((f"{STDLIB}/mine/",)).is_user_file(f"{STDLIB}/mine/train.py")
+    assert not UserCode(("/",)).is_user_file(f"{STDLIB}/json/decoder.py")
 
 
 DUMP = """Thread 0x00007f01 (most recent call first):
@@ -104,5 +104,5 @@ def test_torch_is_not_user_code_wherever_it_is_installed(tmp_path):
     code = UserCode((f"{project}/",))
 
     frames = [(f"{project}/deps/torch/cuda/__init__.py", "synchronize"), (f"{project}/layers/torch/model.py", "run")]
-    assert [code.has(file) for file, _ in frames] == [False, True]
+    assert [code.is_user_file(file) for file, _ in frames] == [False, True]
     assert code.library_call(frames, in_torch=True) == "torch.cuda.synchronize"

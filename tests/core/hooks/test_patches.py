@@ -220,7 +220,7 @@ def test_a_feature_that_the_script_asks_for_says_that_it_is_off(library):
 
 
 def test_a_library_that_a_forked_child_imports_is_left_alone(library):
-    install_feature(RankContext(0, 1, 1, RankSettings(), child=True), FEATURES["first"], library)
+    install_feature(RankContext(0, 1, 1, RankSettings(), is_forked_child=True), FEATURES["first"], library)
     assert library.save(0) == 0
 
 
@@ -232,7 +232,7 @@ def test_renewing_wraps_only_the_wanted_targets_that_were_replaced_by_functions(
     library.Engine.report = staticmethod(lambda: 5)
     library.save = lambda value: value
     for _ in range(2):
-        acquired.renew(lambda target: target.startswith("Engine."))
+        acquired.rewrap_replaced(lambda target: target.startswith("Engine."))
     assert (engine.step(1), engine.report(), library.save(0)) == (11, 5, 0)
 
 

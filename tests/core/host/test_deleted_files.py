@@ -24,7 +24,7 @@ def test_shared_storage_is_rarely_checked_until_the_job_changes_its_state(tmp_pa
     checks_until(watch, token, 0, 3600)
     assert checks_until(watch, token, 3600, 7200) == per_hour
     token.unlink()
-    watch.hurry()
+    watch.reset_check_interval()
     assert [watch.is_deleted(token, now) for now in (7200.5, 7201.0)] == [False, True]
 
 

@@ -70,7 +70,7 @@ def test_another_users_file_or_folder_is_not_trusted(tmp_path, foreign):
     file = folders(tmp_path, outer=0o755, inner=0o755)
     os.chown(tmp_path / foreign, OTHER, OTHER)
     assert trust.why_untrusted(file) == f"{tmp_path / foreign} belongs to another user"
-    assert bool(trust.why_foreign(file.parent)) == (foreign != "outer")
+    assert bool(trust.describe_foreign_ownership(file.parent)) == (foreign != "outer")
     if foreign.endswith("file"):
         with pytest.raises(trust.UntrustedError):
             trust.read_own(file)
@@ -95,7 +95,11 @@ def test_a_file_system_may_give_this_users_files_another_owner(tmp_path):
         os.chown(path, OTHER, OTHER)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tempfile, "TemporaryFile", squashed)
-        assert (trust.why_untrusted(file), trust.why_foreign(file.parent), trust.read_own(file)) == ("", "", b"")
+        assert (trust.why_untrusted(file), trust.describe_foreign_ownership(file.parent), trust.read_own(file)) == (
+            "",
+            "",
+            b"",
+        )
 
 
 @as_root

@@ -32,19 +32,19 @@ def test_the_agent_reads_what_the_rank_wrote(both: tuple[HeartbeatWriter, Heartb
     state = reader.read()
     assert (state.rank, state.attempt, state.pid) == (3, 2, os.getpid())
     assert (state.phase, state.phase_name) == (d.Phase.OWN, "tokenize")
-    assert (state.step, state.completed, state.total_steps, state.step_s) == (7, 7, 100, 0.05)
+    assert (state.step, state.completed_step, state.total_steps, state.step_s) == (7, 7, 100, 0.05)
     assert str(state.batch) == "e1-s000007-7f3a9c21"
     assert state.flags == d.Flag.STOPS_AT_STEP | d.Flag.DUMP_READY
-    assert state.progress == 3
+    assert state.progress_count == 3
 
 
 def test_a_copy_in_memory_is_reported_with_its_step_also_when_that_is_0(
     both: tuple[HeartbeatWriter, HeartbeatReader],
 ) -> None:
     writer, reader = both
-    assert reader.read().memory_step is None
-    writer.copied(0, 1024)
-    assert (reader.read().memory_step, reader.read().memory_bytes) == (0, 1024)
+    assert reader.read().snapshot_step is None
+    writer.record_snapshot(0, 1024)
+    assert (reader.read().snapshot_step, reader.read().memory_bytes) == (0, 1024)
 
 
 def test_a_rank_inside_a_collective_is_seen_there_and_the_ring_keeps_the_last_64(
@@ -56,9 +56,14 @@ def test_a_rank_inside_a_collective_is_seen_there_and_the_ring_keeps_the_last_64
     writer.enter_collective(d.OP_CODE["broadcast"], 6, 16)
     state = reader.read()
     assert state.in_collective
-    assert (state.coll_seq, state.coll_done, state.coll_op, state.coll_group) == (101, 100, "broadcast", 6)
-    assert writer.collective() == "broadcast #101"
-    ring = reader.ring()
+    assert (state.collectives_entered, state.collectives_finished, state.coll_op, state.coll_group) == (
+        101,
+        100,
+        "broadcast",
+        6,
+    )
+    assert writer.current_collective_name() == "broadcast #101"
+    ring = reader.read_recent_collectives()
     assert [r.sequence for r in ring] == list(range(38, 102))
     assert ring[-1].left_at == 0.0
     assert ring[-2].left_at > 0.0
@@ -72,7 +77,7 @@ def test_a_stop_request_is_read_acknowledged_and_confirmed(both: tuple[Heartbeat
     assert asked is not None
     assert (asked.kind, asked.sequence, asked.step, asked.confirmed) == (d.StopKind.STOP, 4, 41, False)
     writer.acknowledge(4)
-    assert reader.read().ack_seq == 4
+    assert reader.read().acknowledged_request_number == 4
     reader.write_order(d.StopKind.STOP, sequence=4, step=41, confirmed=4, deadline=99.0)
     again = writer.stop_request()
     assert again is not None
@@ -101,18 +106,18 @@ def test_the_ring_says_which_collectives_block(both: tuple[HeartbeatWriter, Hear
     writer, reader = both
     for blocking in (False, True, False):
         writer.enter_collective(1, 7, 8, blocking=blocking)
-    assert [record.blocking for record in reader.ring()] == [False, True, False]
+    assert [record.blocking for record in reader.read_recent_collectives()] == [False, True, False]
 
 
 def test_a_heartbeat_of_the_watcher_is_seen(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
     writer, reader = both
-    assert reader.read().beat_at == 0.0
+    assert reader.read().watcher_ran_at == 0.0
     before = time.monotonic()
-    writer.beat()
-    assert before <= reader.read().beat_at <= time.monotonic()
+    writer.record_watcher_alive()
+    assert before <= reader.read().watcher_ran_at <= time.monotonic()
 
 
 def test_the_step_of_a_snapshot_is_published(both: tuple[HeartbeatWriter, HeartbeatReader]) -> None:
     writer, reader = both
-    writer.copied(25, 1024)
-    assert reader.read().memory_step == 25
+    writer.record_snapshot(25, 1024)
+    assert reader.read().snapshot_step == 25

@@ -17,16 +17,18 @@ class Rank:
         heartbeat.create_heartbeat(path, 3, 1, 0.0)
         self.now = 100.0
         self.writer = HeartbeatWriter(path)
-        self.time = self.writer.time
+        self.time = self.writer.time_keeper
         self.read = HeartbeatReader(path).read
 
     def spend(self, part, seconds):
         mark = self.time.mark()
         self.now += seconds
-        self.time.charge(part, mark)
+        self.time.add_time_since(part, mark)
 
     def seconds(self):
-        return {name: pytest.approx(value) for name, value in self.read().account.seconds().items() if value > 1e-9}
+        return {
+            name: pytest.approx(value) for name, value in self.read().time_account.seconds().items() if value > 1e-9
+        }
 
 
 @pytest.fixture
@@ -38,13 +40,13 @@ def rank(tmp_path, monkeypatch):
 
 def test_the_account_begins_after_the_first_step_and_holds_whole_steps(rank):
     rank.spend(Part.DATA, 60)
-    assert rank.read().account is None
+    assert rank.read().time_account is None
     rank.writer.complete_step(1, 0.0)
     rank.spend(Part.DATA, 3)
     rank.now += 1
     rank.writer.complete_step(2, 0.0)
     rank.spend(Part.DATA, 7)
-    assert (rank.read().account.steps, rank.seconds()) == (2, {"data": 3, "rest": 1})
+    assert (rank.read().time_account.steps, rank.seconds()) == (2, {"data": 3, "rest": 1})
 
 
 def test_nested_spans_count_once_and_the_last_evaluation_counts(rank):
@@ -52,7 +54,7 @@ def test_nested_spans_count_once_and_the_last_evaluation_counts(rank):
     read = rank.time.mark()
     rank.now += 1
     rank.spend(Part.RANKS, 2)
-    rank.time.charge(Part.DATA, read)
+    rank.time.add_time_since(Part.DATA, read)
     rank.writer.enter_phase(Phase.EVAL)
     assert not rank.time.counts_waits
     rank.now += 4
@@ -77,7 +79,7 @@ def test_a_share_measured_on_the_device_applies_to_steps_but_not_to_evaluations(
     assert rank.seconds() == {"data": 2, "ranks": 5, "eval": 100, "rest": 3}
     rank.writer.put_device_wait(None)
     rank.writer.complete_step(3, 0.0)
-    assert "ranks" in rank.read().account.unseen()
+    assert "ranks" in rank.read().time_account.unmeasured_waits()
 
 
 def test_a_long_path_keeps_its_end(rank):
@@ -88,7 +90,7 @@ def test_a_long_path_keeps_its_end(rank):
 
 def test_malformed_accounts_are_left_out(rank):
     rank.writer.complete_step(1, 0.0)
-    account = rank.read().account
+    account = rank.read().time_account
     block = pack_accounts({0: account, 1: account._replace(total_s=float("nan"))})
     assert (unpack_accounts(block), unpack_accounts(block[:-1])) == ({0: account}, {})
 

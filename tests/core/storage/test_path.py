@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.core.storage.path import ObjectPath, find_url_problem, is_url, parse_location, within
+from zrun.core.storage.path import ObjectPath, find_url_problem, is_url, parse_location, path_relative_to
 
 
 def test_a_url_is_a_prefix_and_anything_else_a_path() -> None:
@@ -22,9 +22,9 @@ def test_a_prefix_has_a_name_a_parent_and_a_text() -> None:
         "step-000005",
         "s3://bucket/runs",
     )
-    assert within(place, parse_location("s3://bucket")) == "runs/step-000005"
+    assert path_relative_to(place, parse_location("s3://bucket")) == "runs/step-000005"
     with pytest.raises(ValueError, match="is not in"):
-        within(place, parse_location("s3://bucket/run"))
+        path_relative_to(place, parse_location("s3://bucket/run"))
 
 
 @pytest.mark.parametrize(

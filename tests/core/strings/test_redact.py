@@ -39,7 +39,7 @@ def test_a_value_is_hidden_in_every_form_it_is_printed_in(text: str) -> None:
 def test_short_values_are_left_alone_and_values_add_up() -> None:
     redactor = Redactor(["abc"])
     assert not redactor.active
-    assert redactor.also(["hunter22"]).also([]).text("abc hunter22") == f"abc {MASK}"
+    assert redactor.with_secrets(["hunter22"]).with_secrets([]).text("abc hunter22") == f"abc {MASK}"
 
 
 def test_each_line_of_a_key_file_is_hidden() -> None:
@@ -48,8 +48,8 @@ def test_each_line_of_a_key_file_is_hidden() -> None:
 
 
 def test_truncated_text_does_not_end_in_a_prefix_of_a_secret() -> None:
-    assert Redactor(["hunter22"]).cut("password hunte") == f"password {MASK}"
-    assert Redactor(["hunter22"]).cut("password hun") == "password hun"
+    assert Redactor(["hunter22"]).redact_truncated("password hunte") == f"password {MASK}"
+    assert Redactor(["hunter22"]).redact_truncated("password hun") == "password hun"
 
 
 def test_a_finished_file_is_redacted_and_made_private(tmp_path: Path) -> None:
@@ -65,5 +65,5 @@ def test_a_value_that_is_no_utf_8_is_hidden_as_logs_show_it_and_one_learnt_later
 
     hidden = Redactor([os.fsdecode(b"pass\xffword")])
     assert hidden.text("key pass\\xffword, pass\ufffdword, pass%FFword") == "key [secret], [secret], [secret]"
-    hidden.learn(["second-one"])
+    hidden.add_secrets(["second-one"])
     assert hidden.text("second-one") == "[secret]"

@@ -47,7 +47,7 @@ def once(*failures):
 
 def until_failed(*failures, play=None):
     play = play or running()
-    while not play.job.over:
+    while not play.job.has_ended:
         attempt = play.job.attempt
         play.given(ended("a", attempt, *failures), heard("a", "failed", attempt), After(4), heard("a", "idle", attempt))
         goes_on(play.given(After(100)), attempt + 1)
@@ -193,7 +193,7 @@ def test_an_idle_rank_at_the_scripts_timeout_is_a_hang():
 )
 def test_a_wait_that_zrun_ends_names_the_limit_that_has_ended_it(measurements, setting):
     play = running()
-    while not play.job.over:
+    while not play.job.has_ended:
         attempt = play.job.attempt
         play.given(structs.replace(suspects(attempt, 0), timed_out=True, timeout_s=600.0), After(4))
         goes_on(fails(play, attempt, absent(**measurements)).given(After(100)), attempt + 1)

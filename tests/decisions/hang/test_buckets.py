@@ -40,14 +40,19 @@ class Rank:
 
     def standings(self):
         self.writer.show_oldest(self.oldest.values())
-        positions = positions_in(self.reader.ring(), [WORLD, SIDE]).values()
+        positions = positions_in(self.reader.read_recent_collectives(), [WORLD, SIDE]).values()
         return [GroupPosition.unpack(position.pack()) for position in positions]
 
     def row(self, quiet_s):
         state = self.reader.read()
         flags = [RowFlag.IN_COLLECTIVE] if state.in_collective else []
         batch = BatchId(0, 41, self.rank)
-        more = {"coll_seq": state.coll_seq, "coll_op": state.coll_op, "phase": self.phase, "batch": batch}
+        more = {
+            "collectives_entered": state.collectives_entered,
+            "coll_op": state.coll_op,
+            "phase": self.phase,
+            "batch": batch,
+        }
         return row(self.rank, quiet_s, *flags, **more)
 
 
@@ -60,7 +65,7 @@ def suspicion(ranks, quiet_s=3.0):
     watch = Watch(ranks=len(ranks))
     rows = {rank.rank: rank.row(quiet_s) for rank in ranks}
     standings = {rank.rank: rank.standings() for rank in ranks}
-    found = watch.judge.look(rows, watch.now + quiet_s, {}, {}, 0, {}, standings)
+    found = watch.judge.check_ranks(rows, watch.now + quiet_s, {}, {}, 0, {}, standings)
     return found[0] if found else None
 
 
@@ -158,7 +163,7 @@ def test_only_the_collectives_before_the_oldest_unfinished_one_count_as_done(ran
     ranks[0].start("barrier", group=SIDE)
     ranks[0].finish("all_reduce", times=3)
     state = ranks[0].reader.read()
-    assert (state.coll_seq, state.coll_done, state.in_collective) == (105, 101, False)
+    assert (state.collectives_entered, state.collectives_finished, state.in_collective) == (105, 101, False)
 
 
 @pytest.mark.parametrize(("size", "kind"), [(4, "mismatched"), (1000, "device-stuck")])
@@ -168,10 +173,10 @@ def test_a_device_that_is_behind_is_not_blamed_if_its_collective_differs_from_th
     ranks[1].finish("all_reduce", size=size)
     standings = {}
     for rank in ranks[:2]:
-        records = rank.reader.ring()
+        records = rank.reader.read_recent_collectives()
         reached = DevicePosition(WORLD, records[-1].group_sequence, OP_CODE["all_reduce"], records[-1].bytes, 1)
         standings[rank.rank] = [GroupPosition.unpack(position_on_device(reached, records).pack())]
     watch = Watch(ranks=2)
     rows = {rank: row(rank, 3.0, RowFlag.DEVICE_STALLED) for rank in standings}
-    [found] = watch.judge.look(rows, watch.now + 3.0, {}, {}, 0, {}, standings)
+    [found] = watch.judge.check_ranks(rows, watch.now + 3.0, {}, {}, 0, {}, standings)
     assert (found.kind, found.provable) == (kind, kind == "mismatched")

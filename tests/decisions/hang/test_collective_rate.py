@@ -16,7 +16,12 @@ def watch_of(seconds: int, watchdog: Watchdog | None = None) -> Watch:
     """Two ranks that have exchanged something all the time for so long."""
     watch = Watch(watchdog, warm=False)
     for second in range(seconds):
-        assert watch.look([row(r, 0.05, coll_seq=20 * (second + 1), cpu=0.8, **SETUP) for r in (0, 1)], 1.0) == []
+        assert (
+            watch.look(
+                [row(r, 0.05, collectives_entered=20 * (second + 1), cpu_cores_used=0.8, **SETUP) for r in (0, 1)], 1.0
+            )
+            == []
+        )
     return watch
 
 
@@ -24,8 +29,10 @@ def wait(watch: Watch, seconds: int, *flags: F, **more: Any) -> list[Any]:
     """Rank 0 waits for rank 1."""
     found = []
     for second in range(1, seconds + 1):
-        at = {"coll_seq": 999, **SETUP}
-        found += watch.look([inside(0, second, **at), row(1, second, *flags, **(at | {"coll_seq": 998} | more))], 1.0)
+        at = {"collectives_entered": 999, **SETUP}
+        found += watch.look(
+            [inside(0, second, **at), row(1, second, *flags, **(at | {"collectives_entered": 998} | more))], 1.0
+        )
     return found
 
 
@@ -39,10 +46,10 @@ def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
 def test_the_suspicion_is_withdrawn_once_the_rank_works() -> None:
     watch = watch_of(6)
     assert [event.cleared for event in wait(watch, 10)] == [False]
-    assert [event.cleared for event in wait(watch, 3, cpu=0.5)] == [True]
+    assert [event.cleared for event in wait(watch, 3, cpu_cores_used=0.5)] == [True]
 
 
-@pytest.mark.parametrize("sign", [{"cpu": 0.5}, {"state": "D"}])
+@pytest.mark.parametrize("sign", [{"cpu_cores_used": 0.5}, {"state": "D"}])
 def test_a_rank_that_prepares_data_while_others_wait_has_the_time_of_a_setup(sign: dict[str, Any]) -> None:
     assert wait(watch_of(6), 200, **sign) == []
     assert wait(watch_of(6), 200, F.IO_MOVING) == []
@@ -57,13 +64,18 @@ def test_after_collectives_that_may_have_sent_weights_there_is_more_time() -> No
 def test_a_few_collectives_are_no_loop() -> None:
     watch = Watch(warm=False)
     for second in range(1, 200):
-        assert watch.look([inside(0, second, coll_seq=4, **SETUP), row(1, second, coll_seq=3, **SETUP)], 1.0) == []
+        assert (
+            watch.look(
+                [inside(0, second, collectives_entered=4, **SETUP), row(1, second, collectives_entered=3, **SETUP)], 1.0
+            )
+            == []
+        )
 
 
 def test_nobody_waits_for_ranks_that_all_sleep() -> None:
     watch = watch_of(6)
     for second in range(200):
-        assert watch.look([row(r, float(second), coll_seq=120, **SETUP) for r in (0, 1)], 1.0) == []
+        assert watch.look([row(r, float(second), collectives_entered=120, **SETUP) for r in (0, 1)], 1.0) == []
 
 
 def test_a_limit_of_setup_that_is_stated_wins() -> None:

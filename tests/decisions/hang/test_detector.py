@@ -21,7 +21,7 @@ USUALLY = Watchdog()
 
 
 def stopped(rank: int, seconds: float, *flags: RowFlag, **more: Any) -> RankRow:
-    return row(rank, more.pop("age", seconds), *flags, state="T", stopped_s=seconds, cpu=0.0, **more)
+    return row(rank, more.pop("age", seconds), *flags, state="T", stopped_s=seconds, cpu_cores_used=0.0, **more)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def stopped(rank: int, seconds: float, *flags: RowFlag, **more: Any) -> RankRow:
 )
 def test_only_a_free_rank_without_a_session_stalls_in_its_own_code(rows, session, own_code):
     watch = Watch(ranks=2)
-    watch.judge.session = session
+    watch.judge.uses_session = session
     assert watch.named(rows).own_code is own_code
 
 
@@ -57,7 +57,7 @@ def all_of(make: Any, ages: Sequence[float], **more: Any) -> list[RankRow]:
 
 
 SECOND = F.NODE_OTHERS_RUN
-BARE: dict[str, Any] = {"coll_seq": 0, "coll_op": "none", "coll_age_s": 0.0}
+BARE: dict[str, Any] = {"collectives_entered": 0, "coll_op": "none", "coll_age_s": 0.0}
 SITUATIONS = [
     # someone does not come
     Situation(
@@ -74,10 +74,16 @@ SITUATIONS = [
         "not-arrived",
         "2 of 4 ranks in all_reduce #17; ranks 1-2 missing (1: phase step",
     ),
-    Situation("it spins", [inside(0, 2.4), row(1, 2.5, cpu=1.0, state="R")], [1], "not-arrived", "busy with 1.0 cores"),
+    Situation(
+        "it spins",
+        [inside(0, 2.4), row(1, 2.5, cpu_cores_used=1.0, state="R")],
+        [1],
+        "not-arrived",
+        "busy with 1.0 cores",
+    ),
     Situation(
         "it spins on a crowded machine",
-        [inside(0, 2.4), row(1, 2.5, cpu=0.3, state="R")],
+        [inside(0, 2.4), row(1, 2.5, cpu_cores_used=0.3, state="R")],
         [1],
         "not-arrived",
         "busy with 0.3 cores",
@@ -88,21 +94,21 @@ SITUATIONS = [
     ),
     Situation(
         "the recorder shows entries only",
-        [row(0, 2.4, coll_seq=17), row(1, 2.5)],
+        [row(0, 2.4, collectives_entered=17), row(1, 2.5)],
         [1],
         "not-arrived",
         "past the entry of all_reduce #17; rank 1 missing",
     ),
     Situation(
         "one is still in an earlier collective",
-        [inside(0, 2.5), inside(1, 2.6, coll_seq=16, coll_op="broadcast")],
+        [inside(0, 2.5), inside(1, 2.6, collectives_entered=16, coll_op="broadcast")],
         [1],
         "behind",
         "1 of 2 ranks in all_reduce #17; rank 1 still in broadcast #16",
     ),
     Situation(
         "an outsider that is ahead is not the absent one",
-        [inside(0, 2.5), row(1, 2.5), row(2, 2.5, coll_seq=20)],
+        [inside(0, 2.5), row(1, 2.5), row(2, 2.5, collectives_entered=20)],
         [1],
         "not-arrived",
     ),
@@ -139,11 +145,11 @@ SITUATIONS = [
         "all stuck, one of them in state D", [row(0, 2.5), row(1, 2.5, state="D"), row(2, 2.5)], [1], "uninterruptible"
     ),
     Situation("the only rank sleeps", [row(0, 2.5)], [0], "all-stuck", "the only rank"),
-    Situation("all spin: a longer wait", all_of(row, [3.1] * 2, cpu=1.0, state="R"), [0, 1], "all-stuck"),
-    Situation("all spin: not yet", all_of(row, [2.5] * 2, cpu=1.0, state="R"), None),
+    Situation("all spin: a longer wait", all_of(row, [3.1] * 2, cpu_cores_used=1.0, state="R"), [0, 1], "all-stuck"),
+    Situation("all spin: not yet", all_of(row, [2.5] * 2, cpu_cores_used=1.0, state="R"), None),
     Situation(
         "all spin and one holds its interpreter",
-        [row(0, 2.5, cpu=1.0), row(1, 2.5, F.GIL_HELD, cpu=1.0)],
+        [row(0, 2.5, cpu_cores_used=1.0), row(1, 2.5, F.GIL_HELD, cpu_cores_used=1.0)],
         [1],
         "gil-held",
         "interpreter blocked (GIL)",
@@ -176,7 +182,7 @@ SITUATIONS = [
         "uninterruptible",
     ),
     Situation("the interpreter is held under the limit", [inside(0, 1.8), row(1, 1.9, F.GIL_HELD)], None),
-    Situation("the only rank holds its interpreter", [row(0, 2.5, F.GIL_HELD, cpu=1.0)], [0], "gil-held"),
+    Situation("the only rank holds its interpreter", [row(0, 2.5, F.GIL_HELD, cpu_cores_used=1.0)], [0], "gil-held"),
     # slow but moving
     Situation(
         "it moves and does not come",
@@ -190,7 +196,7 @@ SITUATIONS = [
     # signs that contradict each other
     Situation(
         "all that are outside came further",
-        [inside(0, 2.5), row(1, 2.5, coll_seq=20)],
+        [inside(0, 2.5), row(1, 2.5, collectives_entered=20)],
         [0, 1],
         "inconclusive",
         "with no clear cause: rank 1 advanced beyond the others",
@@ -221,7 +227,7 @@ SITUATIONS = [
     ),
     Situation(
         "stopped inside the collective",
-        [inside(0, 0.4), stopped(1, 0.6, F.IN_COLLECTIVE, coll_seq=17), stopped(2, 0.6, F.IN_COLLECTIVE)],
+        [inside(0, 0.4), stopped(1, 0.6, F.IN_COLLECTIVE, collectives_entered=17), stopped(2, 0.6, F.IN_COLLECTIVE)],
         [1, 2],
         "stopped",
         "2 of 3 ranks in all_reduce #17",
@@ -280,7 +286,7 @@ SITUATIONS = [
         nodes="ab",
     ),
     # slow but not hung
-    Situation("healthy", all_of(row, [0.01, 0.04], cpu=0.9), None),
+    Situation("healthy", all_of(row, [0.01, 0.04], cpu_cores_used=0.9), None),
     Situation("waiting under the limit", [inside(0, 1.8), row(1, 1.9)], None),
     Situation(
         "long since a step, but collectives go on", [row(0, 30.0, coll_age_s=0.1), row(1, 30.0, coll_age_s=0.2)], None
@@ -325,7 +331,10 @@ SITUATIONS = [
     ),
     Situation(
         "one compiles its first step",
-        [inside(0, 15.0, phase=Phase.FIRST_STEP, step=1), row(1, 15.0, phase=Phase.FIRST_STEP, step=1, cpu=1.0)],
+        [
+            inside(0, 15.0, phase=Phase.FIRST_STEP, step=1),
+            row(1, 15.0, phase=Phase.FIRST_STEP, step=1, cpu_cores_used=1.0),
+        ],
         None,
     ),
     Situation(
@@ -335,7 +344,9 @@ SITUATIONS = [
         "not-arrived",
         watchdog=Watchdog(first_step_s=20.0),
     ),
-    Situation("set-up computes without steps", all_of(row, [3600.0] * 2, phase=Phase.SETUP, step=0, cpu=1.0), None),
+    Situation(
+        "set-up computes without steps", all_of(row, [3600.0] * 2, phase=Phase.SETUP, step=0, cpu_cores_used=1.0), None
+    ),
     Situation(
         "a phase of the script's own",
         [row(0, 50.0, phase=Phase.OWN), inside(1, 50.0)],
@@ -379,7 +390,7 @@ def test_a_sleeping_rank_is_named_within_five_seconds_at_steps_of_50_ms() -> Non
 
 def test_file_activity_does_not_delay_a_suspicion_and_is_reported_with_it() -> None:
     watch = Watch(ranks=2)
-    assert watch.named([inside(0, 2.4, cpu=0.0), row(1, 2.5, F.IO_MOVING)]).busy
+    assert watch.named([inside(0, 2.4, cpu_cores_used=0.0), row(1, 2.5, F.IO_MOVING)]).busy
     assert watch.look([inside(0, 3.4), row(1, 3.5)], after=1.0) == [], "reading has its pauses"
     [found] = watch.look([inside(0, 6.4), row(1, 6.5)], after=3.0)
     assert isinstance(found, Suspected)
@@ -395,11 +406,11 @@ def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_act
 
 def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() -> None:
     """Games are played, or numbers computed from a whole epoch; in a collective it would be a hang."""
-    computing = Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu=1.0))
+    computing = Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu_cores_used=1.0))
     assert computing.busy
     assert "the CPU is busy, and no rank is waiting for ranks 0-1" in computing.because
-    assert not Watch(ranks=2).named(all_of(inside, [3.1] * 2, cpu=1.0)).busy
-    assert not Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu=0.0)).busy
+    assert not Watch(ranks=2).named(all_of(inside, [3.1] * 2, cpu_cores_used=1.0)).busy
+    assert not Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu_cores_used=0.0)).busy
 
 
 def test_of_ranks_without_a_common_collective_the_one_that_stalls_is_named_and_no_slower_one() -> None:
@@ -436,7 +447,7 @@ def test_a_slow_rank_is_cleared_when_the_others_stop_waiting() -> None:
     [back] = watch.look([row(0, 0.2, step=42), row(1, 0.2, step=42)], after=1.0)
     assert isinstance(back, Suspected)
     assert back.cleared
-    assert watch.judge.learned().pauses_s == ()
+    assert watch.judge.learned_timings().pauses_s == ()
 
 
 def test_a_slow_rank_that_then_stalls_is_reported_again() -> None:
@@ -447,14 +458,20 @@ def test_a_slow_rank_that_then_stalls_is_reported_again() -> None:
     assert (found.kind, found.busy) == ("not-arrived", True)
 
 
-STUCK = GroupPosition(7, 5, "all_reduce", 8, inside=True, blocking=True)
+STUCK = GroupPosition(7, 5, "all_reduce", 8, is_inside_collective=True, is_caller_blocked=True)
 
 
 def crossed(blocking: bool) -> dict[int, list[GroupPosition]]:
     """Ranks 0 and 1 wait for each other in two groups."""
     return {
-        0: [GroupPosition(8, 4, "all_reduce", 8, inside=False), replace(STUCK, blocking=blocking)],
-        1: [GroupPosition(7, 4, "all_reduce", 8, inside=False), replace(STUCK, group=8, blocking=blocking)],
+        0: [
+            GroupPosition(8, 4, "all_reduce", 8, is_inside_collective=False),
+            replace(STUCK, is_caller_blocked=blocking),
+        ],
+        1: [
+            GroupPosition(7, 4, "all_reduce", 8, is_inside_collective=False),
+            replace(STUCK, group=8, is_caller_blocked=blocking),
+        ],
     }
 
 
@@ -463,10 +480,10 @@ def test_a_deadlock_is_proved_only_of_idle_ranks_that_can_do_nothing_else(
     blocking: bool, cpu: float, proved: bool
 ) -> None:
     watch = Watch(ranks=2)
-    rows = {rank: inside(rank, 2.5, cpu=cpu) for rank in range(2)}
+    rows = {rank: inside(rank, 2.5, cpu_cores_used=cpu) for rank in range(2)}
     watch.now += 0.25
     ages, nodes = dict.fromkeys(rows, 0.0), dict.fromkeys(rows, "a")
-    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, crossed(blocking))
+    [found] = watch.judge.check_ranks(rows, watch.now, ages, nodes, 0, None, crossed(blocking))
     assert isinstance(found, Suspected)
     assert (found.kind, found.ranks, found.provable) == ("deadlock", [0, 1], proved)
 
@@ -478,7 +495,9 @@ def test_ranks_in_different_collectives_are_named_though_one_is_in_a_phase_that_
     rows = {0: inside(0, 2.5), 1: inside(1, 2.5, phase=phase, coll_op="barrier")}
     watch.now += 0.25
     ages, nodes = dict.fromkeys(rows, 0.0), dict.fromkeys(rows, "a")
-    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]})
+    [found] = watch.judge.check_ranks(
+        rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]}
+    )
     assert isinstance(found, Suspected)
     assert (found.kind, found.ranks, found.provable) == ("mismatched", [0, 1], True)
 
@@ -490,7 +509,9 @@ def test_a_proved_hang_is_not_explained_by_files_that_moved_before_it() -> None:
     watch.now += 2.5
     ages = dict.fromkeys(rows, 0.0)
     nodes = dict.fromkeys(rows, "a")
-    [found] = watch.judge.look(rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]})
+    [found] = watch.judge.check_ranks(
+        rows, watch.now, ages, nodes, 0, None, {0: [STUCK], 1: [replace(STUCK, op="barrier")]}
+    )
     assert isinstance(found, Suspected)
     assert found.provable
     assert [reason for reason in found.because if "files" in reason] == []
@@ -507,8 +528,8 @@ def test_naming_does_not_depend_on_the_numbers_of_ranks(data: st.DataObject) -> 
             rank,
             data.draw(st.sampled_from([0.2, 2.5, 12.0])),
             data.draw(flags),
-            coll_seq=data.draw(st.integers(15, 17)),
-            cpu=data.draw(st.sampled_from([0.0, 1.0])),
+            collectives_entered=data.draw(st.integers(15, 17)),
+            cpu_cores_used=data.draw(st.sampled_from([0.0, 1.0])),
             state=data.draw(st.sampled_from("RSD")),
             coll_op=data.draw(st.sampled_from(["all_reduce", "send"])),
         )
@@ -537,8 +558,8 @@ def test_naming_does_not_depend_on_the_numbers_of_ranks(data: st.DataObject) -> 
 
 def test_all_ranks_in_a_collective_that_others_left_are_named() -> None:
     def at(first: bool, second: bool | None = None) -> list[GroupPosition]:
-        told = [GroupPosition(1, 1, "all_reduce", 8, inside=first)]
-        return told if second is None else [*told, GroupPosition(2, 1, "all_reduce", 8, inside=second)]
+        told = [GroupPosition(1, 1, "all_reduce", 8, is_inside_collective=first)]
+        return told if second is None else [*told, GroupPosition(2, 1, "all_reduce", 8, is_inside_collective=second)]
 
     rows = [row(rank, 2.5) for rank in range(4)]
     found = _named(rows, {0: at(False, False), 1: at(False, False), 2: at(False, True), 3: at(True)})
@@ -549,7 +570,7 @@ def test_all_ranks_in_a_collective_that_others_left_are_named() -> None:
 def _named(rows: Sequence[RankRow], at: Mapping[int, Sequence[GroupPosition]]) -> Suspected | None:
     watch = Watch(ranks=len(rows))
     by_rank = {r.rank: r for r in rows}
-    found = watch.judge.look(
+    found = watch.judge.check_ranks(
         by_rank, watch.now + 0.25, dict.fromkeys(by_rank, 0.0), dict.fromkeys(by_rank, "a"), 0, None, at
     )
     return found[0] if found and isinstance(found[0], Suspected) else None
@@ -558,7 +579,7 @@ def _named(rows: Sequence[RankRow], at: Mapping[int, Sequence[GroupPosition]]) -
 def test_what_the_waiting_ranks_print_does_not_make_the_suspect_busy() -> None:
     watch = Watch(ranks=2)
     printing = RowFlag.IO_MOVING | RowFlag.IN_COLLECTIVE
-    assert not watch.named([row(0, 2.4, printing, coll_seq=17), row(1, 2.5)]).busy
+    assert not watch.named([row(0, 2.4, printing, collectives_entered=17), row(1, 2.5)]).busy
 
 
 def test_an_unobservable_rank_causes_no_suspicion() -> None:
@@ -575,13 +596,13 @@ def test_an_unobserved_exit_does_not_hide_a_hang_of_other_ranks() -> None:
 def test_a_suspicion_is_withdrawn_when_the_suspect_moves() -> None:
     watch = Watch(ranks=2)
     watch.named([inside(0, 2.4), row(1, 2.5)])
-    assert watch.judge.standing is not None
+    assert watch.judge.active_suspicion is not None
     [back] = watch.look([row(0, 0.1, step=42), row(1, 0.2, step=42)], after=3.0)
     assert isinstance(back, Suspected)
     assert back.cleared
     assert back.ranks == [1]
     assert 5.0 < back.blind_s < 7.0
-    assert watch.judge.standing is None
+    assert watch.judge.active_suspicion is None
     assert watch.named([inside(0, 2.4), row(1, 2.5)]).ranks == [1]
 
 
@@ -590,7 +611,7 @@ def test_a_suspicion_persists_while_no_reports_arrive() -> None:
     hung = [inside(0, 2.4), row(1, 2.5)]
     watch.named(hung)
     assert watch.look(hung, stale=9.0) == []
-    assert watch.judge.standing is not None
+    assert watch.judge.active_suspicion is not None
 
 
 def test_stale_rows_cause_no_suspicion() -> None:
@@ -646,7 +667,7 @@ def test_an_early_exit_is_named_after_the_exit_window() -> None:
 def test_the_last_rank_may_take_its_time_outside_collectives() -> None:
     watch = Watch(ranks=2)
     for age in (0.2, 6.0, 20.0):
-        assert watch.look([row(0, age, phase=Phase.EXIT, cpu=0.5), gone(1)], after=6.0) == []
+        assert watch.look([row(0, age, phase=Phase.EXIT, cpu_cores_used=0.5), gone(1)], after=6.0) == []
 
 
 @pytest.mark.parametrize("cpu", [0.0, 1.0])
@@ -654,12 +675,12 @@ def test_the_last_ranks_work_after_the_others_exit_has_no_step_limit(cpu: float)
     """It uploads, or tests the model, and never said that training is over."""
     watch = Watch(ranks=2)
     for age in (3.0, 300.0, 1500.0):
-        assert watch.look([row(0, age, cpu=cpu), gone(1)], after=300.0) == []
-    assert watch.named([row(0, 1801.0, cpu=0.0), gone(1)]).ranks == [0]
+        assert watch.look([row(0, age, cpu_cores_used=cpu), gone(1)], after=300.0) == []
+    assert watch.named([row(0, 1801.0, cpu_cores_used=0.0), gone(1)]).ranks == [0]
 
 
 def test_a_last_test_after_the_session_may_take_longer_than_a_process_to_exit() -> None:
-    leaving = {"phase": Phase.EXIT, "cpu": 1.0}
+    leaving = {"phase": Phase.EXIT, "cpu_cores_used": 1.0}
     assert Watch(ranks=2).look([row(0, 1700.0, **leaving), inside(1, 1700.0, **leaving)]) == []
     assert Watch(ranks=2).named([inside(r, 91.0, **leaving) for r in (0, 1)]).kind == "stalled-in-collective"
     long = Watch(Watchdog(exit_s=7200.0), ranks=2)
@@ -691,25 +712,27 @@ def test_the_limit_and_its_source_are_among_the_reasons() -> None:
 
 def test_a_hang_right_after_the_warm_up_is_seen() -> None:
     watch = Watch(ranks=2, warm=False)
-    watch.look([row(r, 0.1, phase=Phase.FIRST_STEP, step=1, coll_seq=0) for r in range(2)])
+    watch.look([row(r, 0.1, phase=Phase.FIRST_STEP, step=1, collectives_entered=0) for r in range(2)])
     assert watch.named([inside(0, 2.4, step=5), row(1, 2.5, step=5)]).ranks == [1]
 
 
 def test_a_slow_second_step_is_given_more_time() -> None:
     watch = Watch(ranks=2, warm=False)
-    watch.look([row(r, 0.1, phase=Phase.FIRST_STEP, step=1, coll_seq=0) for r in range(2)])
+    watch.look([row(r, 0.1, phase=Phase.FIRST_STEP, step=1, collectives_entered=0) for r in range(2)])
     assert watch.look([inside(0, 25.0, step=2), row(1, 25.0, step=2)]) == []
     assert watch.look([inside(0, 31.0, step=2), row(1, 31.0, step=2)]) != []
 
 
 def test_what_was_learned_reaches_the_next_attempt() -> None:
     watch = Watch(ranks=2)
-    judge = HangDetector(Watchdog(), 2, watch.judge.learned())
+    judge = HangDetector(Watchdog(), 2, watch.judge.learned_timings())
     rows = {0: inside(0, 9.0, step=42), 1: row(1, 9.0, step=42)}
-    [found] = judge.look(rows, 1.0, {0: 0.0, 1: 0.0}, {0: "a", 1: "a"}, 41)
+    [found] = judge.check_ranks(rows, 1.0, {0: 0.0, 1: 0.0}, {0: "a", 1: "a"}, 41)
     assert isinstance(found, Suspected)
     assert found.attempt == 2
-    assert judge.learned() == LearnedTimings(step_s=watch.judge.learned().step_s, warm_s=watch.judge.learned().warm_s)
+    assert judge.learned_timings() == LearnedTimings(
+        step_s=watch.judge.learned_timings().step_s, warm_s=watch.judge.learned_timings().warm_s
+    )
 
 
 def test_pauses_that_repeat_are_learned() -> None:
@@ -748,12 +771,12 @@ def test_healthy_ranks_with_jitter_are_never_suspected(data: st.DataObject) -> N
             newest = {
                 r: replace(
                     row(r, slow, step=step, phase=phase, step_s=mean * random.uniform(0.7, 1.6)),
-                    coll_seq=sequence - (r == late),
+                    collectives_entered=sequence - (r == late),
                     flags=USUAL | (F(0) if r == late else F.IN_COLLECTIVE),
-                    cpu=random.choice([0.0, 0.5, 1.0]),
+                    cpu_cores_used=random.choice([0.0, 0.5, 1.0]),
                     state=random.choice("RSD"),
                 )
                 for r in range(ranks)
             }
-        found = watch.judge.look(newest, now, dict.fromkeys(newest, 0.0), dict.fromkeys(newest, "a"), 0)
+        found = watch.judge.check_ranks(newest, now, dict.fromkeys(newest, 0.0), dict.fromkeys(newest, "a"), 0)
         assert found == []

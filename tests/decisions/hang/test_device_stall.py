@@ -16,17 +16,22 @@ EVERYONE = list(range(32))
 
 def reached(sequence, op="all_reduce", since=5, group=1):
     return GroupPosition.unpack(
-        GroupPosition(group, sequence, op, 64, inside=False, on_device=True, op_since=since).pack()
+        GroupPosition(
+            group, sequence, op, 64, is_inside_collective=False, on_device=True, same_op_from_sequence=since
+        ).pack()
     )
 
 
 def judge(odd_standings, odd_row=None, usual=None, errors=None):
     """Rank 9 is the odd one."""
-    rows = {rank: row(rank, 60.0, F.DEVICE_STALLED, cpu=1.0, state="R", coll_seq=900) for rank in EVERYONE}
+    rows = {
+        rank: row(rank, 60.0, F.DEVICE_STALLED, cpu_cores_used=1.0, state="R", collectives_entered=900)
+        for rank in EVERYONE
+    }
     rows[9] = odd_row or rows[9]
     standings = dict.fromkeys(rows, usual or [reached(500)]) | {9: odd_standings}
     nodes = {rank: f"n{rank // 8}" for rank in rows}
-    [found] = HangDetector(Watchdog(step_s=5.0), 1).look(rows, 100.0, {}, nodes, 0, None, standings, errors)
+    [found] = HangDetector(Watchdog(step_s=5.0), 1).check_ranks(rows, 100.0, {}, nodes, 0, None, standings, errors)
     return found, find_root_cause([], found)
 
 
@@ -37,10 +42,13 @@ def test_the_device_that_is_behind_is_named_with_the_oldest_unfinished_collectiv
 
 
 def test_devices_that_wait_in_another_pipeline_stage_neither_name_the_collective_nor_count_as_in_it():
-    rows = {rank: row(rank, 60.0, F.DEVICE_STALLED, cpu=1.0, state="R", coll_seq=900) for rank in range(8)}
+    rows = {
+        rank: row(rank, 60.0, F.DEVICE_STALLED, cpu_cores_used=1.0, state="R", collectives_entered=900)
+        for rank in range(8)
+    }
     standings = {rank: [reached(70, "all_gather", group=2)] for rank in range(5)}
     standings |= {5: [reached(40, "all_to_all")], 6: [reached(41, "all_to_all")], 7: [reached(41, "all_to_all")]}
-    [found] = HangDetector(Watchdog(step_s=5.0), 1).look(rows, 100.0, {}, {}, 0, None, standings)
+    [found] = HangDetector(Watchdog(step_s=5.0), 1).check_ranks(rows, 100.0, {}, {}, 0, None, standings)
     assert found.roll_call.startswith("2 of 8 ranks in all_to_all #41; the device of rank 5 is stuck before it")
 
 
@@ -63,24 +71,24 @@ def test_a_device_behind_at_an_earlier_kind_of_collective_is_no_mismatch():
 
 @pytest.mark.parametrize(("cpu", "busy"), [(0.0, False), (1.0, True)])
 def test_a_host_that_has_not_arrived_is_named_with_its_batch(cpu, busy):
-    found, verdict = judge([reached(490)], row(9, 60.0, cpu=cpu, coll_seq=890))
+    found, verdict = judge([reached(490)], row(9, 60.0, cpu_cores_used=cpu, collectives_entered=890))
     assert (found.kind, found.busy, verdict.rank) == ("not-arrived", busy, 9)
     assert found.batch
 
 
 def test_devices_that_may_wait_for_a_send_from_a_working_rank_are_not_blamed():
-    found, verdict = judge([reached(500)], row(9, 60.0, cpu=1.0, coll_seq=900))
+    found, verdict = judge([reached(500)], row(9, 60.0, cpu_cores_used=1.0, collectives_entered=900))
     assert (found.kind, found.busy, verdict.rank) == ("inconclusive", True, None)
 
 
 def test_an_idle_pipeline_stage_that_the_other_devices_wait_for_is_named_and_gets_the_patience_for_own_code():
-    found, verdict = judge([reached(500)], row(9, 60.0, cpu=0.0, coll_seq=900))
+    found, verdict = judge([reached(500)], row(9, 60.0, cpu_cores_used=0.0, collectives_entered=900))
     assert (found.kind, found.provable, found.own_code, verdict.rank) == ("behind", False, True, 9)
 
 
 def test_a_host_collective_that_waits_for_a_stalled_device_does_not_shift_the_blame():
-    on_host = GroupPosition(2, 7, "all_gather", 8, inside=True, blocking=True)
-    usual = [reached(500), replace(on_host, sequence=6, inside=False)]
+    on_host = GroupPosition(2, 7, "all_gather", 8, is_inside_collective=True, is_caller_blocked=True)
+    usual = [reached(500), replace(on_host, sequence=6, is_inside_collective=False)]
     found, verdict = judge([reached(490), on_host], usual=usual)
     assert (found.kind, verdict.rank) == ("device-stuck", 9)
 
@@ -94,9 +102,11 @@ def test_a_logged_communicator_error_is_a_fault_that_does_not_blame_its_reporter
 @pytest.mark.parametrize(("sequence", "kinds"), [(16, []), (17, ["early-exit"])])
 def test_a_long_kernel_after_a_peer_has_finished_is_no_early_exit(sequence, kinds):
     detector = HangDetector(Watchdog(), 1)
-    rows = {0: row(0, 20.0, F.DEVICE_STALLED, cpu=1.0), 1: gone(1)}
-    standings = {0: [reached(sequence)], 1: [GroupPosition(1, 16, "all_reduce", 64, inside=False)]}
-    assert [found.kind for now in (0.0, 9.0) for found in detector.look(rows, now, {}, {}, 0, None, standings)] == kinds
+    rows = {0: row(0, 20.0, F.DEVICE_STALLED, cpu_cores_used=1.0), 1: gone(1)}
+    standings = {0: [reached(sequence)], 1: [GroupPosition(1, 16, "all_reduce", 64, is_inside_collective=False)]}
+    assert [
+        found.kind for now in (0.0, 9.0) for found in detector.check_ranks(rows, now, {}, {}, 0, None, standings)
+    ] == kinds
 
 
 @pytest.mark.parametrize(

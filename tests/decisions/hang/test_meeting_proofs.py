@@ -66,7 +66,7 @@ NOT_PROVED = {
 def find_proofs(ranks: list[Rank]) -> list[str]:
     """Return the kinds of hang that the detector proves, with each rank on a node of its own."""
     detector = HangDetector(Watchdog(step_s=2.0), attempt=1)
-    detector.meetings = {
+    detector.meeting_positions = {
         number: MeetingPosition(rank.completed, rank.channel, rank.in_background) for number, rank in enumerate(ranks)
     }
     rows = {}
@@ -78,24 +78,24 @@ def find_proofs(ranks: list[Rank]) -> list[str]:
             step=rank.step,
             phase=Phase.OWN if rank.has_left else Phase.STEP,
             batch=None,
-            age_s=rank.quiet_s,
+            progress_age_s=rank.quiet_s,
             phase_age_s=rank.quiet_s,
             step_s=0.1,
-            coll_seq=max(100, rank.sequence),
+            collectives_entered=max(100, rank.sequence),
             coll_age_s=rank.quiet_s,
             coll_op=rank.op,
-            cpu=0.0,
+            cpu_cores_used=0.0,
             state="S",
             flags=rank.flags | RowFlag.ALIVE | RowFlag.RECORDER,
-            meeting=bool(rank.channel),
+            is_in_meeting=bool(rank.channel),
         )
         inside = RowFlag.IN_COLLECTIVE in rank.flags
         on_device = RowFlag.DEVICE_STALLED in rank.flags
         standings[number] = [GroupPosition(rank.group, rank.sequence, rank.op, 4, inside, rank.blocking, on_device)]
 
     phases = {number: AFTER_TRAINING for number, rank in enumerate(ranks) if rank.has_left}
-    detector.look(rows, 1000.0, {}, {number: str(number) for number in rows}, 0, phases, standings)
-    return [detector.standing.kind] if detector.standing and detector.standing.provable else []
+    detector.check_ranks(rows, 1000.0, {}, {number: str(number) for number in rows}, 0, phases, standings)
+    return [detector.active_suspicion.kind] if detector.active_suspicion and detector.active_suspicion.provable else []
 
 
 @pytest.mark.parametrize("name", HUNG)

@@ -6,7 +6,7 @@ from zrun.core.ipc.rows import RankRow
 
 
 def met(rank, age=2.5):
-    return RankRow.unpack(row(rank, age, meeting=True).pack())
+    return RankRow.unpack(row(rank, age, is_in_meeting=True).pack())
 
 
 def test_a_rank_that_does_not_come_to_a_meeting_is_the_suspect():
@@ -32,5 +32,5 @@ def test_a_stuck_device_is_named():
 
 
 def test_a_wait_in_a_meeting_has_the_collective_timeout():
-    found = Watch(ranks=2).named([met(0, 4000.0), row(1, 0.1, cpu=1.0)])
+    found = Watch(ranks=2).named([met(0, 4000.0), row(1, 0.1, cpu_cores_used=1.0)])
     assert (found.ranks, found.timed_out) == ([1], True)

@@ -232,7 +232,7 @@ def test_a_proved_mismatch_is_explained_once_and_is_not_called_a_pause() -> None
         proof = suspects(attempt, provable=True)
         play.given(replace(proof, kind="mismatched", roll_call=f"ranks are in {what}"), RollCalled(attempt, [what]))
         play.given(After(10.0), heard("a", "idle", attempt), After(60.0))
-        if play.job.over:
+        if play.job.has_ended:
             break
         play.given(heard("a", "running", attempt + 1))
     verdict = play.job.incidents[-1].verdict

@@ -12,8 +12,12 @@ from zrun.decisions.hang.timeouts import Limit
 
 def stage(rank, op, standings=()):
     count = 400 if rank == 1 else 200  # a middle stage has two neighbours
-    heartbeat = inside(rank, 5, coll_op=op, coll_seq=count) if op else row(rank, 5, coll_op="recv", coll_seq=count)
-    return ObservedRank(heartbeat, "a", 5, Limit("step", 2, ""), standings=standings, stages=[rank])
+    heartbeat = (
+        inside(rank, 5, coll_op=op, collectives_entered=count)
+        if op
+        else row(rank, 5, coll_op="recv", collectives_entered=count)
+    )
+    return ObservedRank(heartbeat, "a", 5, Limit("step", 2, ""), group_positions=standings, pipeline_stages=[rank])
 
 
 @pytest.mark.parametrize("ops", [("send", None, "recv"), ("recv", None, "recv"), ("recv", "send", "recv")])

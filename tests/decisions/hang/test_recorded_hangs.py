@@ -36,7 +36,7 @@ def replay(looks: list[dict[str, Any]], renamed: Renamed = same) -> list[Suspect
         if look["attempt"] != looks[0]["attempt"]:
             break
         rows = {renamed(row.rank): _as(row, renamed(row.rank)) for row in unpack_rows(base64.b64decode(look["rows"]))}
-        found += judge.look(
+        found += judge.check_ranks(
             rows,
             look["now"],
             dict.fromkeys(rows, look["age"]),

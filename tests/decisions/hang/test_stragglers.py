@@ -40,7 +40,7 @@ def watched(looks: Sequence[Sequence[float | None]], nodes: str = "aaaaaaaa", ev
     judge, found = StragglerDetector(), []
     names: Mapping[int, str] = dict(enumerate(nodes))
     for number, waits in enumerate(looks, 1):
-        found += judge.look(rows(number * every, waits), names)
+        found += judge.update_stragglers(rows(number * every, waits), names)
     return found
 
 
@@ -48,7 +48,7 @@ def test_a_steadily_slower_rank_is_named_once_with_the_time_it_costs() -> None:
     [slow] = watched([[0.4, 0.1, 0.4, 0.4]] * 8)
     assert (slow.ranks, slow.node, slow.steps) == ((1,), "a", 50)
     assert abs(slow.factor - 1.5) < 0.01
-    assert abs(slow.lost - 0.3) < 0.01
+    assert abs(slow.lost_time_share - 0.3) < 0.01
     assert slow.text == "rank 1 is 1.5 x as slow as its peers over 50 steps; they wait for it 30% of the time"
 
 
@@ -60,7 +60,7 @@ def test_throttled_gpus_are_named_only_on_the_stragglers_node() -> None:
     ):
         judge = StragglerDetector()
         for step in range(10, 70, 10):
-            judge.look(rows(step, [0.5, 0.05]), {0: "a", 1: "b"}, gpus.__getitem__)
+            judge.update_stragglers(rows(step, [0.5, 0.05]), {0: "a", 1: "b"}, gpus.__getitem__)
         assert judge.current[0].text.endswith(ending)
 
 
@@ -95,7 +95,7 @@ def test_missing_data_identifies_no_straggler() -> None:
 def test_one_that_is_fast_again_is_no_longer_among_them() -> None:
     judge = StragglerDetector()
     for number in range(1, 25):
-        judge.look(rows(number * 10, [0.4, 0.1] if number < 8 else [0.2, 0.2]), {0: "a", 1: "a"})
+        judge.update_stragglers(rows(number * 10, [0.4, 0.1] if number < 8 else [0.2, 0.2]), {0: "a", 1: "a"})
     assert judge.current == []
 
 
@@ -106,9 +106,9 @@ def test_ranks_that_differ_by_noise_alone_are_never_named(looks: list[list[float
 
 def pipeline(waits: Sequence[float], stages: Sequence[int], nodes: str) -> StragglerDetector:
     judge = StragglerDetector()
-    judge.stages = {rank: [stage] for rank, stage in enumerate(stages)}
+    judge.pipeline_stages = {rank: [stage] for rank, stage in enumerate(stages)}
     for step in range(10, 70, 10):
-        judge.look(rows(step, waits), dict(enumerate(nodes)))
+        judge.update_stragglers(rows(step, waits), dict(enumerate(nodes)))
     return judge
 
 
@@ -120,13 +120,13 @@ def test_a_pipeline_stage_with_more_work_blames_no_rank_and_has_no_node_replaced
             "they wait for it 40% of the time; it may have more work than they do"
         )
     ]
-    assert judge.persistent(0.0, 0.0) == {}
+    assert judge.track_persistently_slow_nodes(0.0, 0.0) == {}
 
 
 def test_a_rank_is_compared_with_its_own_stage_even_if_another_stage_takes_as_long() -> None:
     judge = pipeline([0.6, 0.2, 0.2, 0.2], [0, 0, 1, 1], "abcd")
     assert [slow.who for slow in judge.current] == ["rank 1", "pipeline stage 1"]
-    assert judge.persistent(0.0, 0.0).keys() == {"b"}
+    assert judge.track_persistently_slow_nodes(0.0, 0.0).keys() == {"b"}
 
 
 def test_a_slow_rank_does_not_make_its_stage_slow() -> None:

@@ -14,7 +14,7 @@ def warning(watchdog: Watchdog, timeout_s: float, *, stepped: float = 0.0, patie
     if stepped:
         limits.record_step(stepped, 9)
     given = patience_s if watchdog.patience_s is None else watchdog.patience_s
-    return check_collective_timeout(watchdog, limits.table(), given, timeout_s)
+    return check_collective_timeout(watchdog, limits.list_timeouts(), given, timeout_s)
 
 
 def test_a_step_limit_past_the_collective_timeout_is_reported_with_both_values_and_a_hint() -> None:

@@ -63,7 +63,7 @@ def test_each_custom_phase_has_its_own_limit_and_an_unlisted_one_is_learned() ->
     limits.record_phase(Phase.OWN, 200.0, "export")
     found = {name: limits.of(Phase.OWN, own=name).seconds for name in ("tokenize", "pack", "export", "other")}
     assert found == {"tokenize": 99.0, "pack": 3600.0, "export": 1000.0, "other": 1800.0}
-    assert {limit.name for limit in limits.table()} >= {"tokenize", "pack", "export", "own phases"}
+    assert {limit.name for limit in limits.list_timeouts()} >= {"tokenize", "pack", "export", "own phases"}
 
 
 def test_the_first_steps_teach_only_a_wide_limit() -> None:
@@ -86,10 +86,10 @@ def test_an_attempt_hands_what_it_learned_to_the_next() -> None:
     limits = taught(3.0)
     limits.record_step(4.0, 2)
     limits.record_phase(Phase.EVAL, 20.0)
-    after = Limits(Watchdog(), limits.learned())
+    after = Limits(Watchdog(), limits.learned_timings())
     assert after.of(Phase.STEP, warm=True).seconds == 20.0
     assert after.of(Phase.EVAL).seconds == 100.0
-    assert after.learned() == limits.learned()
+    assert after.learned_timings() == limits.learned_timings()
 
 
 def test_a_short_eval_does_not_make_a_short_limit() -> None:
@@ -113,7 +113,7 @@ def test_the_exit_limit_says_when_a_process_is_killed() -> None:
 
 
 def test_the_table_says_where_each_limit_comes_from() -> None:
-    table = Limits(Watchdog(save_s=None, phases_s={"tokenize": 3600.0}), LearnedTimings(step_s=0.5)).table()
+    table = Limits(Watchdog(save_s=None, phases_s={"tokenize": 3600.0}), LearnedTimings(step_s=0.5)).list_timeouts()
     assert [limit.name for limit in table] == [
         "setup",
         "first_step",
@@ -125,7 +125,7 @@ def test_the_table_says_where_each_limit_comes_from() -> None:
         "own phases",
     ]
     assert all(limit.source and limit.seconds > 0 for limit in table)
-    assert [limit.name for limit in Limits(Watchdog()).table()][-1] == "own phases"
+    assert [limit.name for limit in Limits(Watchdog()).list_timeouts()][-1] == "own phases"
 
 
 def test_the_moment_before_the_last_save_does_not_limit_the_work_after_it() -> None:

@@ -15,11 +15,11 @@ WORLD, ROWS, COLUMNS = 1, 2, 3
 
 
 def left(group: int, sequence: int, op: str = "all_reduce", size: int = 8) -> GroupPosition:
-    return GroupPosition(group, sequence, op, size, inside=False)
+    return GroupPosition(group, sequence, op, size, is_inside_collective=False)
 
 
 def held(group: int, sequence: int, op: str = "all_reduce", size: int = 8) -> GroupPosition:
-    return GroupPosition(group, sequence, op, size, inside=True)
+    return GroupPosition(group, sequence, op, size, is_inside_collective=True)
 
 
 def knot(ranks: Mapping[int, Sequence[GroupPosition]]) -> WaitCause:
@@ -166,7 +166,7 @@ def test_a_collective_that_is_over_for_some_and_not_for_others_is_inconclusive()
 
 def test_a_deadlock_is_certain_only_where_both_can_do_nothing_else() -> None:
     def blocked(group: int, sequence: int) -> GroupPosition:
-        return GroupPosition(group, sequence, "all_reduce", 8, inside=True, blocking=True)
+        return GroupPosition(group, sequence, "all_reduce", 8, is_inside_collective=True, is_caller_blocked=True)
 
     sure = {0: [left(COLUMNS, 8), blocked(ROWS, 5)], 1: [left(ROWS, 4), blocked(COLUMNS, 9)]}
     assert knot(sure).certain

@@ -27,14 +27,14 @@ PEER_WAITS, NOBODY_WAITS = [row(0, 9.0), inside(1, 9.0)], [row(0, 9.0), row(1, 9
 def test_a_suspicion_is_revised_once_the_suspect_is_known_to_wait(rows, waiting, sign):
     watch = Watch(ranks=2)
     assert not watch.named(rows).busy
-    watch.judge.waiting = waiting
+    watch.judge.deliberate_waits = waiting
     revised = [(event.busy, event.on_purpose, event.because[-1]) for event in watch.look(rows)]
     assert revised == ([(True, True, sign)] if sign else [])
 
 
 def test_an_explicit_patience_applies_to_a_server_too():
     watch = Watch(Watchdog(patience_s=5.0), ranks=2)
-    watch.judge.waiting = {0: Wait.LISTENS}
+    watch.judge.deliberate_waits = {0: Wait.LISTENS}
     assert not watch.named(PEER_WAITS).busy
 
 

@@ -26,7 +26,7 @@ def after(*failures: Failure | list[Failure], **data: Any) -> Playbook:
     play = running(spec_of(data=Data(**data)))
     for attempt, failure in enumerate(failures, 1):
         fails(play, attempt, *(failure if isinstance(failure, list) else [failure]), step=60)
-        if not play.job.over:
+        if not play.job.has_ended:
             if play.job.attempt == attempt:  # a backoff
                 play.given(After(play.machine.deadline() - play.now))
             goes_on(play, attempt + 1, 60)
@@ -41,17 +41,17 @@ def test_the_second_attempt_quarantines_with_the_evidence_of_the_first() -> None
     job = after(unreadable(77), unreadable(77, rank=0, spare=None, is_training=False)).done()
     assert job.quarantined == [entry(77)]
     assert job.incidents[1].fault is FaultClass.POISON
-    assert job.current.quarantined == (entry(77),)
+    assert job.latest_attempt.quarantined == (entry(77),)
 
 
 def test_a_second_bad_sample_of_the_step_is_not_the_same_failure_twice() -> None:
     job = after(unreadable(77), unreadable(77), unreadable(78), unreadable(78)).done()
-    assert (job.over, job.quarantined) == (False, [entry(77), entry(78)])
+    assert (job.has_ended, job.quarantined) == (False, [entry(77), entry(78)])
 
 
 def test_the_samples_of_several_ranks_are_quarantined_together() -> None:
     job = after([unreadable(5, rank=0), unreadable(77)], [unreadable(77), unreadable(5, rank=0)]).done()
-    assert (job.over, job.quarantined) == (False, [entry(5), entry(77)])
+    assert (job.has_ended, job.quarantined) == (False, [entry(5), entry(77)])
 
 
 @pytest.mark.parametrize("third", [unreadable(76, is_substitute=True), unreadable(3, rank=0, spare=None)])
@@ -114,4 +114,4 @@ def test_a_frameworks_bad_loss_right_after_a_skipped_step_lifts_the_quarantine(
         fails(play, attempt, failure, step=step - 1)
         if attempt == 1:
             goes_on(play, 2, 60)
-    assert (play.job.over, play.job.quarantined) == (not quarantined, quarantined)
+    assert (play.job.has_ended, play.job.quarantined) == (not quarantined, quarantined)

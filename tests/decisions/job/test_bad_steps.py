@@ -15,9 +15,9 @@ def after(*failures, **data):
     """Each failure ends one attempt, and the next one resumes just before it."""
     play = running(spec_of(data=Data(**data)))
     for attempt, failure in enumerate(failures, 1):
-        assert not play.job.over
+        assert not play.job.has_ended
         fails(play, attempt, failure, step=failure.step - 1)
-        if not play.job.over:
+        if not play.job.has_ended:
             if play.job.attempt == attempt:  # a backoff
                 play.given(After(play.machine.deadline() - play.now))
             goes_on(play, attempt + 1, failure.step - 1)
@@ -39,16 +39,16 @@ def after(*failures, **data):
 )
 def test_which_steps_stay_skipped(failures, is_over, steps):
     job = after(*failures)
-    assert (job.over, job.quarantined) == (is_over, [f"s{step:06d}" for step in steps])
+    assert (job.has_ended, job.quarantined) == (is_over, [f"s{step:06d}" for step in steps])
 
 
 def test_the_limit_ends_the_job():
     job = after(*[bad(61)] * 2, *[bad(70)] * 2, max_quarantined=1)
-    assert (job.over, job.quarantined) == (True, ["s000061"])
+    assert (job.has_ended, job.quarantined) == (True, ["s000061"])
     assert "data.max_quarantined" in job.incidents[-1].decision
 
 
 @pytest.mark.parametrize("field", ["max_quarantined", "quarantine_after"])
 def test_zero_turns_it_off(field):
     job = after(bad(61), bad(61), **{field: 0})
-    assert (job.over, job.quarantined) == (True, [])
+    assert (job.has_ended, job.quarantined) == (True, [])

@@ -64,14 +64,14 @@ def after(*attempts, **fields):
     play = launch(**fields)
     resumed = 0
     for number, failures in enumerate(attempts, 1):
-        assert (play.job.over, play.job.attempt) == (False, number)
+        assert (play.job.has_ended, play.job.attempt) == (False, number)
         completed = failures[0].step - 1
         play.given(heard("a", "running", number, ranks=2))
         if completed > resumed:
             play.given(started(number, resumed))
         play.given(ended("a", number, *failures), heard("a", "failed", number, step=completed))
         play.given(heard("a", "idle", number, step=completed))
-        while not play.job.over and play.job.attempt == number:
+        while not play.job.has_ended and play.job.attempt == number:
             play.given(After(play.machine.deadline() - play.now))
         resumed = completed
     return play.job
@@ -113,7 +113,7 @@ FAILS = {
 @pytest.mark.parametrize(("attempts", "steps"), GOES_ON.values(), ids=GOES_ON)
 def test_the_job_goes_on(attempts, steps):
     job = after(*attempts)
-    assert (job.over, job.quarantined) == (False, [f"s{step:06d}" for step in steps]), job.reason
+    assert (job.has_ended, job.quarantined) == (False, [f"s{step:06d}" for step in steps]), job.reason
 
 
 @pytest.mark.parametrize(("attempts", "reason"), FAILS.values(), ids=FAILS)

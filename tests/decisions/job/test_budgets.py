@@ -446,8 +446,8 @@ def test_a_poison_rule_applies_once_the_batch_is_known_to_be_the_cause() -> None
     for attempt in (1, 2):
         bad = raised(1, "ValueError", step=61, batch="e0-s000061-ab")
         fails(play, attempt, bad, step=60).given(After(70.0))
-        assert play.job.over == (attempt == 2)
-        if not play.job.over:
+        assert play.job.has_ended == (attempt == 2)
+        if not play.job.has_ended:
             goes_on(play, attempt + 1, 60)
     job = play.done()
     assert (job.state, job.quarantined) == (JobState.FAILED, [])

@@ -20,7 +20,7 @@ def job_after(*events, restart=None):
 @pytest.mark.parametrize("kind", ["mismatched", "deadlock", "early-exit"])
 def test_a_retry_from_step_one_is_not_made(kind):
     job = job_after(replace(MISMATCH, kind=kind))
-    assert (job.over, job.attempt) == (True, 1)
+    assert (job.has_ended, job.attempt) == (True, 1)
     assert "a restart would train from step 1" in job.reason
 
 

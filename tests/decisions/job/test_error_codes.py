@@ -137,7 +137,7 @@ def test_an_earlier_secondary_failure_is_not_the_root_cause(ending, message):
 
 def test_a_late_device_error_names_a_range_and_the_next_attempt_locates_the_batch():
     late, located = reported(RuntimeError(ASSERT), 20, device_step=10), reported(RuntimeError(ASSERT), 15, None, 14)
-    assert (late.batch, late.step_range) == (None, (11, 20))
+    assert (late.batch, late.device_error_steps) == (None, (11, 20))
     job = after(late)
     assert (job.quarantined, job.nodes["a"].order.run.sync_steps) == ([], (11, 20))
     assert after(late, located).quarantined == ["batch-15"]

@@ -25,20 +25,20 @@ def begun_again() -> Playbook:
 
 def test_an_unfenced_single_node_job_waits_for_its_agent() -> None:
     play = begun_again().given(heard("b"))
-    assert (play.job.attempt, play.job.current is not None and play.job.current.nodes) == (1, ("a",))
+    assert (play.job.attempt, play.job.latest_attempt is not None and play.job.latest_attempt.nodes) == (1, ("a",))
 
 
 def test_a_fenced_node_is_replaced_and_the_loss_is_a_node_incident() -> None:
     play = begun_again().given(Command("fenced", who="Slurm"), heard("b"))
-    assert play.job.current is not None
-    assert (play.job.attempt, play.job.current.nodes) == (2, ("b",))
+    assert play.job.latest_attempt is not None
+    assert (play.job.attempt, play.job.latest_attempt.nodes) == (2, ("b",))
     assert [incident.fault for incident in play.job.incidents] == [FaultClass.NODE]
 
 
 def test_a_node_that_is_still_in_the_allocation_can_rejoin() -> None:
     play = begun_again().given(Command("fenced", who="Slurm"), heard("a", boot="a2"))
-    assert play.job.current is not None
-    assert (play.job.attempt, play.job.current.nodes) == (2, ("a",))
+    assert play.job.latest_attempt is not None
+    assert (play.job.attempt, play.job.latest_attempt.nodes) == (2, ("a",))
 
 
 @pytest.mark.parametrize("restart", [{"max_restarts": 0}, {"policy": "never"}])
@@ -50,7 +50,7 @@ def test_a_new_launch_continues_an_interrupted_job_that_allows_no_restarts(resta
     if adopted:  # its ranks had survived, so their later loss is an ordinary fault
         play.given(heard("a", "running", 1))
     play.given(heard("a", boot="a2"), After(5))
-    assert (play.job.attempt, play.job.over) == (attempts, adopted)
+    assert (play.job.attempt, play.job.has_ended) == (attempts, adopted)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, n
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
     play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b", boot="b2"))
     assert play.job.attempt == 1
-    assert play.given(event).job.current.nodes == nodes
+    assert play.given(event).job.latest_attempt.nodes == nodes
 
 
 def test_after_a_requeue_a_node_that_may_have_been_healthy_is_not_called_lost():

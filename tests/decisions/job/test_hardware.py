@@ -38,16 +38,16 @@ def strikes(play):
 def test_a_spare_replaces_a_node_with_an_ecc_error():
     play = fail(with_spares(), error("b", ECC))
     job = play.done()
-    assert (job.incidents[0].fault, job.current.nodes, job.spares) == ("hardware", ("a", "c"), ())
+    assert (job.incidents[0].fault, job.latest_attempt.nodes, job.spares) == ("hardware", ("a", "c"), ())
     assert strikes(play) == [("b", True)]
 
 
 def test_an_elastic_job_shrinks_and_grows_only_after_the_node_is_cleared():
     play = fail(running(replace(spec_of(2), nodes_min=1), nodes="ab"), error("b", ECC))
     all_report(play, "running").given(started(2), committed(2, 70))
-    assert (play.job.state, play.job.current.nodes) == ("RUNNING", ("a",))
+    assert (play.job.state, play.job.latest_attempt.nodes) == ("RUNNING", ("a",))
     all_report(play.given(NodeCleared("b", "admin"), committed(2, 80)), "idle")
-    assert play.done().current.nodes == ("a", "b")
+    assert play.done().latest_attempt.nodes == ("a", "b")
 
 
 def test_without_another_node_the_job_retries_and_then_blames_the_hardware():
@@ -61,8 +61,8 @@ def test_without_another_node_the_job_retries_and_then_blames_the_hardware():
 
 def test_an_error_on_every_node_does_not_use_up_all_nodes():
     play = with_spares("cdefgh")
-    while not play.job.over:
-        fail(play, error(play.job.current.nodes[1], ECC))
+    while not play.job.has_ended:
+        fail(play, error(play.job.latest_attempt.nodes[1], ECC))
     assert [node for node, _ in strikes(play)] == list("bcde")
 
 
@@ -72,7 +72,7 @@ def test_an_error_on_every_node_does_not_use_up_all_nodes():
 def test_a_late_health_report_explains_only_plausible_symptoms(message, fault):
     play = with_spares().given(ended("b", 1, error("b", message, device_step=60)), After(2))
     job = play.given(heard("b", "idle", 1, hardware_problem=XID), heard("a", "idle", 1)).done()
-    assert (job.incidents[0].fault, job.current.nodes) == (fault, ("a", "c"))
+    assert (job.incidents[0].fault, job.latest_attempt.nodes) == (fault, ("a", "c"))
     assert bool(job.spent.batch_strikes) == (fault == "crash")
 
 
@@ -81,7 +81,7 @@ def test_an_unhealthy_node_is_drained_once_there_is_a_checkpoint_and_a_replaceme
     assert play.job.state == "RUNNING"
     assert play.given(heard("c")).job.pending_stop.how == "save"
     job = all_report(play, "idle").done()
-    assert (job.incidents[0].fault, job.current.nodes) == ("hardware", ("a", "c"))
+    assert (job.incidents[0].fault, job.latest_attempt.nodes) == ("hardware", ("a", "c"))
     assert with_spares().given(heard("b", "running", 1, hardware_problem=XID)).job.pending_stop is None
 
 
@@ -92,7 +92,7 @@ def test_an_unhealthy_node_is_used_as_a_last_resort():
 
 def test_a_failure_that_stays_with_the_node_skips_no_batch():
     play = fail(fail(with_spares(), error("b")), error("b"))
-    assert (play.job.current.nodes, strikes(play)) == (("a", "c"), [])
+    assert (play.job.latest_attempt.nodes, strikes(play)) == (("a", "c"), [])
     job = play.given(started(3, 60), verified(3, 61)).done()
     assert (job.quarantined, strikes(play)) == ([], [("b", False)])
 
@@ -112,13 +112,13 @@ def test_a_failure_that_follows_the_rank_clears_the_node(cause):
 
 @pytest.mark.parametrize("failures", [[error("a", rank=0), error("b")], [killed(2, "b")]])
 def test_failures_on_several_nodes_and_external_kills_move_nothing(failures):
-    assert fail(fail(with_spares(), *failures), *failures).done().current.nodes == ("a", "b")
+    assert fail(fail(with_spares(), *failures), *failures).done().latest_attempt.nodes == ("a", "b")
 
 
 def test_a_job_that_is_short_of_nodes_takes_an_excluded_one_back():
     play = all_report(fail(with_spares(), error("b", ECC)), "running").given(silent("c"), After(2))
     assert "b is excluded" in all_report(play, "idle").job.reason
-    assert play.given(After(30)).done().current.nodes == ("a", "b")
+    assert play.given(After(30)).done().latest_attempt.nodes == ("a", "b")
 
 
 def test_the_short_wait_of_a_torchrun_command_does_not_expire_during_an_exclusion():
@@ -127,7 +127,7 @@ def test_the_short_wait_of_a_torchrun_command_does_not_expire_during_an_exclusio
     play = all_report(fail(play, error("b", ECC)), "running").given(silent("c"), After(2))
     assert "b is excluded" in all_report(play, "idle").job.reason
     assert play.given(After(15)).done().state == "RECOVERING"
-    assert play.given(After(15)).done().current.nodes == ("a", "b")
+    assert play.given(After(15)).done().latest_attempt.nodes == ("a", "b")
 
 
 def test_a_lost_node_gets_the_strike_although_a_peer_failed_first():
@@ -150,7 +150,7 @@ def test_a_hang_without_a_culprit_waits_for_the_node_check(result, nodes, fault)
     play = hang(with_spares()).given(After(60))
     assert play.job.attempt == 1
     job = play.given(result).done()
-    assert (job.attempt, job.current.nodes, job.incidents[0].fault) == (2, tuple(nodes), fault)
+    assert (job.attempt, job.latest_attempt.nodes, job.incidents[0].fault) == (2, tuple(nodes), fault)
 
 
 def test_the_node_check_is_skipped_for_a_deadlock_or_when_off():
@@ -162,7 +162,7 @@ def test_slow_ranks_are_moved_only_once():
     play = with_spares("cd").given(StragglersChanged(1, {"b": "slow"}))
     all_report(all_report(play, "idle"), "running").given(started(2, 60), StragglersChanged(2, {"c": "slow"}))
     job = play.done()
-    assert (job.state, job.current.nodes, job.nodes["b"].excluded) == ("RUNNING", ("a", "c"), "")
+    assert (job.state, job.latest_attempt.nodes, job.nodes["b"].excluded) == ("RUNNING", ("a", "c"), "")
 
 
 def test_a_hang_that_repeats_after_a_node_was_lost_during_the_first_is_checked():
@@ -172,7 +172,7 @@ def test_a_hang_that_repeats_after_a_node_was_lost_during_the_first_is_checked()
     all_report(play, "idle").given(After(60))
     assert (play.job.attempt, play.job.incidents[0].fault, play.job.incidents[0].lost_nodes) == (2, "hang", ["b"])
     job = hang(play).given(NodesChecked(2, "", {"a": "no result"}), After(10)).done()
-    assert (job.attempt, sorted(job.current.nodes)) == (3, ["c", "d"])
+    assert (job.attempt, sorted(job.latest_attempt.nodes)) == (3, ["c", "d"])
 
 
 def test_an_intermittent_fault_gets_another_check_but_not_forever():

@@ -61,7 +61,7 @@ def test_a_job_with_an_unkillable_process_can_be_stopped_and_names_it() -> None:
         << finishes(JobState.STOPPED, f"could not be killed; {STUCK} on a")
         << gives("a", release=True)
     )
-    assert play.job.over
+    assert play.job.has_ended
 
 
 def test_each_cleaned_up_leftover_is_reported_once() -> None:

@@ -92,7 +92,12 @@ def test_a_rollback_holds_until_a_new_checkpoint_exists():
 def test_the_last_save_of_an_interrupted_attempt_does_not_cancel_a_rollback():
     play = running().given(saved(1, 20), saved(1, 40), asks("resume", step=20), verified(1, 44), saved(1, 45))
     job = play.given(heard("a", "idle", 1)).done()
-    assert (job.attempt, job.current.rollback_step, job.current.committed, job.best_step) == (2, 20, 20, 20)
+    assert (job.attempt, job.latest_attempt.rollback_step, job.latest_attempt.committed, job.best_step) == (
+        2,
+        20,
+        20,
+        20,
+    )
 
 
 def test_a_job_stops_if_its_script_resumes_elsewhere():

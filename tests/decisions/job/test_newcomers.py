@@ -34,8 +34,8 @@ def grown() -> Playbook:
     play = Playbook(spec).given(submitted(spec), heard("a"), After(GATHER_S))
     play.given(heard("a", "running", 1), started(1), verified(1, 5000), heard("b"), committed(1, 5001))
     play.given(heard("a", "idle", 1, stopped_at=5002))
-    assert play.job.current is not None
-    assert play.job.current.nodes == ("a", "b")
+    assert play.job.latest_attempt is not None
+    assert play.job.latest_attempt.nodes == ("a", "b")
     return play
 
 
@@ -53,8 +53,8 @@ def struck(play: Playbook) -> list[str]:
 
 def test_a_setup_that_fails_on_a_newcomer_leaves_the_job_running_without_it_and_costs_nothing() -> None:
     play = fails_on(grown(), cannot_start("b"))
-    assert play.job.current is not None
-    assert (play.job.attempt, play.job.current.nodes) == (3, ("a",))
+    assert play.job.latest_attempt is not None
+    assert (play.job.attempt, play.job.latest_attempt.nodes) == (3, ("a",))
     assert (struck(play), play.job.spent.by_class, play.job.spent.without_progress) == (["b"], {}, 0)
     play.given(heard("a", "running", 3), started(3, 5002), committed(3, 5100))
     assert play.done().attempt == 3, "it does not grow onto that node again"
@@ -65,8 +65,8 @@ def test_a_newcomer_whose_ranks_cannot_be_started_or_reached_is_left_out_too() -
     unreachable = Failure(-1, "a", FailureKind.LAUNCH, 1.0, message="no connection", unreachable_nodes=["b"])
     for failure in (missing, unreachable):
         play = fails_on(grown(), failure, others="ab")
-        assert play.job.current is not None
-        assert (struck(play), play.job.current.nodes) == (["b"], ("a",))
+        assert play.job.latest_attempt is not None
+        assert (struck(play), play.job.latest_attempt.nodes) == (["b"], ("a",))
 
 
 def test_the_next_spare_replaces_a_spare_that_could_not_start() -> None:

@@ -52,7 +52,7 @@ def skip_delay(play):
 def suffer(play, failure, *, for_s, attempt_s=10.0, step=60):
     """Every attempt ends with `failure`, until the time is over or the job is. Returns the delays."""
     until, delays = play.now + for_s, []
-    while not play.job.over and play.now < until:
+    while not play.job.has_ended and play.now < until:
         attempt = play.job.attempt
         play.given(heard("a", "running", attempt), After(attempt_s))
         fails(play, attempt, failure, step=step)
@@ -74,7 +74,7 @@ def test_an_outage_of_25_minutes_costs_nothing(failure):
     play = running(spec_of(restart=Restart(max_restarts=1)))
     delays = suffer(play, failure, for_s=1500)
     job = play.done()
-    assert not job.over
+    assert not job.has_ended
     assert (delays[0], delays[-1]) == (pytest.approx(2), pytest.approx(120))
     assert all(later > earlier - 0.001 for earlier, later in pairwise(delays))
     assert {incident.fault for incident in job.incidents} == {FaultClass.OUTAGE}
@@ -232,7 +232,7 @@ def test_the_wait_outlives_the_coordinator():
 
 def test_ranks_move_to_a_spare_only_after_the_wait():
     play = running(spec_of(placement=Placement(spares=1))).given(heard("b"))
-    while play.job.current.nodes == ("a",):
+    while play.job.latest_attempt.nodes == ("a",):
         assert suffer(play, EIO, for_s=1)
     assert play.now > 1800
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from tests.decisions.playbook import Playbook, fails, goes_on, heard, killed, raised, running, submitted
 
-from zrun.cli.output.verdict import format_verdict, own_status
+from zrun.cli.output.verdict import command_exit_status, format_verdict
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.policy import Policy
 from zrun.decisions.views.decoding import decode_status
@@ -26,7 +26,7 @@ def test_the_status_is_passed_on_and_no_view_calls_it_a_crash(spec):
     play = fails(running(spec), 1, EXIT, step=20)
     assert (play.job.state, play.job.attempt) == ("FAILED", 1)
     status = status_of(play)
-    assert own_status(status) == 3
+    assert command_exit_status(status) == 3
     lines = format_verdict(status, "/runs/gpt2")
     assert lines[0].endswith(": the command exited with status 3")
     assert "crash" not in "".join([*lines, status["reason"], *status["incidents"][0]["because"]])

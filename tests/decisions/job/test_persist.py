@@ -136,7 +136,7 @@ def test_a_stop_between_attempts_keeps_it():
 
 @pytest.mark.parametrize("events", [[asks("stop_now")], [asks("preempt", 10.0), After(11)]])
 def test_an_immediate_stop_and_a_preemption_that_is_out_of_time_do_not_wait(events):
-    assert running().given(*events, heard("a", "idle", 1, snapshot=HELD)).job.over
+    assert running().given(*events, heard("a", "idle", 1, snapshot=HELD)).job.has_ended
 
 
 def test_a_new_launch_trains_instead_of_completing_the_end():

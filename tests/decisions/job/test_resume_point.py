@@ -148,7 +148,9 @@ def test_a_missing_mirror_says_what_the_loss_of_a_node_would_cost():
 )
 def test_the_loss_of_one_node_leads_to_the_step_that_all_have_mirrored(mirrored, after_node):
     play = running(spec_of(nodes=2), "ab").given(ZRUN, committed(1, 40))
-    nodes = {name: LiveNode(memory=(95, 1), mirrored_step=step) for name, step in zip("ab", mirrored, strict=True)}
+    nodes = {
+        name: LiveNode(newest_snapshot=(95, 1), mirrored_step=step) for name, step in zip("ab", mirrored, strict=True)
+    }
     assert describe_losses(job_view(play.job, play.now, nodes)["resume_point"]) == [
         f"the loss of one node would {after_node}",
         "the loss of all nodes would make it resume from zrun's checkpoint of step 40",
@@ -186,7 +188,7 @@ def test_a_checkpoint_that_the_script_does_not_accept_is_named_but_not_promised(
     assert (verdict["state"], verdict["saved"]["step"]) == ("FAILED", 20)
     assert verdict["resume_point"]["text"].startswith("fail again")
     folder = RunFolder(tmp_path)
-    folder.verdict.write_text(json.dumps(verdict))
+    folder.verdict_file.write_text(json.dumps(verdict))
     assert find_saved_work(folder) is SavedWork.IF_LOADED
 
 

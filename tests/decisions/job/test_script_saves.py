@@ -119,7 +119,7 @@ def test_a_job_that_started_over_says_so_and_counts_on_no_save():
 def test_a_resume_after_a_warm_up_corrects_the_attempt():
     job = restarted().given(started(2, 20)).done()
     assert job.reason == "attempt 2 resumed at step 20"
-    assert (job.current.first_step, job.incidents[0].steps_lost) == (21, 7)
+    assert (job.latest_attempt.first_step, job.incidents[0].steps_lost) == (21, 7)
 
 
 @pytest.mark.parametrize(("unwatched", "steps"), [(True, "steps not watched"), (False, "no step")])
@@ -138,4 +138,4 @@ def test_an_attempt_without_a_step_is_not_productive(unwatched, steps):
 def test_a_newer_checkpoint_is_progress_even_without_a_new_step(saved_step, is_over):
     play = fails(running().given(saved(40), verified(1, 57)), 1, raised(1, step=58), step=57)
     goes_on(play.given(After(5)), 2, resumed=30).given(ScriptSaved(2, ScriptSave(saved_step, "/out/newest")))
-    assert fails(play.given(verified(2, 57)), 2, raised(1, step=58), step=57).job.over == is_over
+    assert fails(play.given(verified(2, 57)), 2, raised(1, step=58), step=57).job.has_ended == is_over

@@ -28,4 +28,4 @@ def test_an_error_after_a_slow_start(failure, policy, retried):
     play = Playbook()
     play.given(replace(submitted(play.spec), policy=policy), heard("a"), heard("a", "running", 1))
     job = fails(play.given(AttemptStarted(1, 0, None)), 1, failure(0), failure(1)).done()
-    assert job.over is not retried, job.reason
+    assert job.has_ended is not retried, job.reason

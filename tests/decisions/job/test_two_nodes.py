@@ -50,7 +50,7 @@ def begun() -> Playbook:
 
 
 def plan_for(play: Playbook, node: str) -> LaunchPlan:
-    current = play.job.current
+    current = play.job.latest_attempt
     assert current is not None
     assignment = current.assignment_of(node)
     assert assignment is not None
@@ -174,7 +174,7 @@ def test_a_flapping_node_has_its_own_budget() -> None:
     for life in range(2, 6):
         attempt = play.job.attempt
         play.given(heard("b", "idle", boot=f"b{life}"), heard("a", "idle", attempt, collected=9), After(60.0))
-        if play.job.over:
+        if play.job.has_ended:
             break
         assert play.job.attempt == attempt + 1
     job = play.done()

@@ -16,7 +16,7 @@ def record() -> None:
     from zrun.core.ipc.rows import pack_rows
     from zrun.decisions.hang.detector import HangDetector
 
-    plain = HangDetector.look
+    plain = HangDetector.check_ranks
     newest: list[Any] = []
 
     def look(
@@ -30,7 +30,7 @@ def record() -> None:
         standings: Any = None,
         errors: Any = None,
     ) -> Any:
-        learned = self.learned()
+        learned = self.learned_timings()
         found = plain(self, rows, now, ages, nodes, resumed, names, standings, errors)
         packed = base64.b64encode(pack_rows(list(rows.values()))).decode()
         if found or newest[:1] != [packed]:
@@ -51,7 +51,7 @@ def record() -> None:
                 file.write(json.dumps(line) + "\n")
         return found
 
-    HangDetector.look = look  # type: ignore[method-assign, assignment]
+    HangDetector.check_ranks = look  # type: ignore[method-assign, assignment]
 
 
 if INTO and "coordinator" in sys.orig_argv:

@@ -114,7 +114,7 @@ def test_a_short_list_keeps_every_side():
 
 
 def test_a_device_that_is_ahead_names_the_module_at_which_the_sizes_differ():
-    behind = GroupPosition(7, 5, GATHER, 32, inside=False, on_device=True, op_since=1)
+    behind = GroupPosition(7, 5, GATHER, 32, is_inside_collective=False, on_device=True, same_op_from_sequence=1)
     ahead = replace(behind, sequence=6, earlier_bytes=(64,))
     names = {1: "vision", 2: "text"}
 

@@ -54,4 +54,6 @@ def test_the_verdict_of_a_leak_has_neither_samples_nor_its_forecast():
 
 
 def test_no_time_is_forecast_once_the_room_is_gone():
-    assert GROWTH.forecast().endswith("has grown by 120 per minute, and is at or near the limit of 1,024 (ulimit -n)")
+    assert GROWTH.describe_forecast().endswith(
+        "has grown by 120 per minute, and is at or near the limit of 1,024 (ulimit -n)"
+    )

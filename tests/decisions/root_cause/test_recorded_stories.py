@@ -14,7 +14,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
 from zrun.decisions.root_cause.choice import find_root_cause
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.verdict import Verdict
 
 RECORDED = Path(__file__).resolve().parents[1] / "recorded"
@@ -130,7 +130,7 @@ def test_what_comes_after_the_cause_never_changes_it(
 ) -> None:
     told = story(kind)
     wanted = told.blame()
-    if wanted.failure is not None and weigh(wanted.failure) in {Weight.ECHO, Weight.OURS}:
+    if wanted.failure is not None and root_cause_weight(wanted.failure) in {Weight.ECHO, Weight.OURS}:
         return  # nobody left a cause: more echoes say more
     last = max(f.at for f in told.failures)
     more = [

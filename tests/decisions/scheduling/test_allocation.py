@@ -45,7 +45,7 @@ def test_memory_is_counted_and_a_job_that_says_nothing_of_gpus_has_them_all() ->
 
 
 def test_an_earlier_job_is_not_overtaken_on_nodes_that_it_waits_for() -> None:
-    running = claim("old", hungry=False, settled={"a": None})
+    running = claim("old", hungry=False, nodes_in_use={"a": None})
     found = allocate(nodes("ab"), [running, claim("big", 2), claim("small")])
     assert given(found) == {"old": {"a": None}, "big": {}, "small": {}}
     assert found["small"].why == "a: old has exclusive use; b: reserved for big, which was submitted first"
@@ -53,11 +53,11 @@ def test_an_earlier_job_is_not_overtaken_on_nodes_that_it_waits_for() -> None:
 
 def test_backfilling_does_not_starve_the_first_job() -> None:
     """It had lost a node, they took what was left: with the node back it gets one after the other."""
-    small = claim("small", hungry=False, settled={"a": None})
+    small = claim("small", hungry=False, nodes_in_use={"a": None})
     found = allocate(nodes("abc"), [claim("big", 3), small, claim("next"), claim("last")])
     assert given(found) == {"big": {}, "small": {"a": None}, "next": {}, "last": {}}
     assert "reserved for big, which was submitted first" in found["next"].why
-    shared = claim("small", gpus=4, hungry=False, settled={"a": (0, 1, 2, 3)})
+    shared = claim("small", gpus=4, hungry=False, nodes_in_use={"a": (0, 1, 2, 3)})
     found = allocate(nodes("ab"), [claim("big", 2), shared, claim("next", gpus=4)])
     assert given(found)["next"] == {}, "else one of the two would always be there"
     found = allocate(nodes("abcd"), [claim("big", 3), small, claim("next")])
@@ -67,9 +67,9 @@ def test_backfilling_does_not_starve_the_first_job() -> None:
 
 
 def test_a_later_job_is_backfilled_if_it_takes_nothing_from_an_earlier_one() -> None:
-    running = claim("old", hungry=False, settled={"a": None})
+    running = claim("old", hungry=False, nodes_in_use={"a": None})
     found = allocate(
-        nodes("abc"), [running, claim("big", 2, unwanted=lambda node: "x" * (node == "c")), claim("small")]
+        nodes("abc"), [running, claim("big", 2, exclusion_reason=lambda node: "x" * (node == "c")), claim("small")]
     )
     assert given(found) == {"old": {"a": None}, "big": {"b": None}, "small": {"c": None}}
 
@@ -83,9 +83,9 @@ def test_nobody_waits_for_a_job_that_can_never_fit() -> None:
 def test_a_node_that_is_expected_back_is_waited_for_and_a_closed_one_is_not() -> None:
     here = nodes("a")
     waiting = [claim("big", 2), claim("small")]
-    back = NodeCapacity("b", closed="not heard since the coordinator began", returning=True)
+    back = NodeCapacity("b", unavailable_reason="not heard since the coordinator began", is_expected_back=True)
     assert given(allocate([*here, back], waiting)) == {"big": {}, "small": {}}
-    closed = allocate([*here, NodeCapacity("b", closed="its clock is 40 s ahead")], waiting)
+    closed = allocate([*here, NodeCapacity("b", unavailable_reason="its clock is 40 s ahead")], waiting)
     assert given(closed) == {"big": {}, "small": {"a": None}}
     assert "b: its clock is 40 s ahead" in closed["big"].why
 
@@ -95,11 +95,11 @@ def test_the_only_waiting_job_is_offered_all_nodes_so_it_can_report_what_is_miss
 
 
 def test_a_job_keeps_what_it_had_and_grows_only_while_nobody_waits() -> None:
-    grown = claim("elastic", 1, 3, hungry=False, settled={"a": None}, offered={"a": None, "c": None})
+    grown = claim("elastic", 1, 3, hungry=False, nodes_in_use={"a": None}, offered_nodes={"a": None, "c": None})
     assert given(allocate(nodes("abc"), [grown])) == {"elastic": {"a": None, "b": None, "c": None}}
     found = allocate(nodes("abc"), [grown, claim("two", 2)])
     assert given(found) == {"elastic": {"a": None}, "two": {"b": None, "c": None}}
-    again = claim("one", gpus=2, offered={"b": (4, 5)})
+    again = claim("one", gpus=2, offered_nodes={"b": (4, 5)})
     assert given(allocate(nodes("ab"), [again])) == {"one": {"b": (4, 5)}}
 
 
@@ -118,10 +118,10 @@ def test_no_two_jobs_are_ever_given_the_same_gpu_or_more_memory_than_there_is() 
         for _ in range(4):  # jobs begin on what they are given, end, and others come up
             found = allocate(rooms, claims)
             _nothing_twice(rooms, claims, found)
-            held = {c.job: found[c.job].nodes for c in claims if len(found[c.job].nodes) >= c.least}
+            held = {c.job: found[c.job].nodes for c in claims if len(found[c.job].nodes) >= c.min_nodes}
             claims = [
                 ResourceRequest(
-                    c.job, c.need, c.least, c.most, c.job not in held, held.get(c.job, {}), found[c.job].nodes
+                    c.job, c.need, c.min_nodes, c.max_nodes, c.job not in held, held.get(c.job, {}), found[c.job].nodes
                 )
                 for c in claims
                 if chance.random() < 0.8

@@ -12,16 +12,19 @@ def struck(roster: NodeRegistry, *times: float) -> NodeRegistry:
 
 def test_three_faults_within_an_hour_quarantine_a_node_for_a_while() -> None:
     roster = struck(NodeRegistry(), 0.0, 100.0)
-    assert roster.closed("a", 101.0) == ""
+    assert roster.quarantine_reason("a", 101.0) == ""
     struck(roster, 200.0)
-    assert roster.closed("a", 201.0) == "quarantined after 3 faults within an hour (the last: incident 200 of toy)"
-    assert roster.closed("b", 201.0) == ""
-    assert roster.closed("a", 200.0 + QUARANTINE_S) == ""
+    assert (
+        roster.quarantine_reason("a", 201.0)
+        == "quarantined after 3 faults within an hour (the last: incident 200 of toy)"
+    )
+    assert roster.quarantine_reason("b", 201.0) == ""
+    assert roster.quarantine_reason("a", 200.0 + QUARANTINE_S) == ""
 
 
 def test_faults_long_ago_do_not_count() -> None:
     roster = struck(NodeRegistry(), 0.0, 100.0, WITHIN_S + 50.0)
-    assert roster.closed("a", WITHIN_S + 51.0) == ""
+    assert roster.quarantine_reason("a", WITHIN_S + 51.0) == ""
 
 
 def test_each_quarantine_is_twice_as_long_up_to_a_limit() -> None:
@@ -36,6 +39,6 @@ def test_each_quarantine_is_twice_as_long_up_to_a_limit() -> None:
 def test_a_person_can_end_a_quarantine() -> None:
     roster = struck(NodeRegistry(), 0.0, 1.0, 2.0)
     roster.handle(NodeCleared("a", "http 127.0.0.1"), 3.0)
-    assert roster.closed("a", 4.0) == ""
+    assert roster.quarantine_reason("a", 4.0) == ""
     struck(roster, 5.0)
-    assert roster.closed("a", 6.0) == ""
+    assert roster.quarantine_reason("a", 6.0) == ""

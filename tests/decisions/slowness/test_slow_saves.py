@@ -75,8 +75,8 @@ def test_the_remedy_counts_on_zrun_only_where_that_saves(saver, loop, remedy):
 
 def test_the_ranks_that_wait_do_not_dilute_the_share():
     watch, _ = replay(periodic(500))
-    assert watch.mean.share(Part.SAVE) == pytest.approx(1 / 3, abs=0.001)
-    assert watch.spent.share(Part.SAVE) == pytest.approx(1)
+    assert watch.mean_time_account.share(Part.SAVE) == pytest.approx(1 / 3, abs=0.001)
+    assert watch.last_interval_account.share(Part.SAVE) == pytest.approx(1)
 
 
 def test_a_save_counts_while_it_lasts_unless_it_counts_as_a_hang():

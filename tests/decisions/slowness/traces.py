@@ -96,7 +96,7 @@ class Trace:
         found = []
         for accounts in self.readings():
             rows = {rank: _row(rank, account) for rank, account in accounts.items()}
-            slow = stragglers.look(rows, {rank: f"n{rank}" for rank in rows}, accounts=accounts.copy)
+            slow = stragglers.update_stragglers(rows, {rank: f"n{rank}" for rank in rows}, accounts=accounts.copy)
             for finding in [*watch.look(accounts, LOADER), *(one.to_finding() for one in slow)]:
                 if is_new_finding(finding, known):
                     known[finding.key] = finding.over

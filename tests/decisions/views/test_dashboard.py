@@ -40,13 +40,13 @@ def row(rank: int, step: int = 70, flags: RowFlag = ALIVE, **more: Any) -> RankR
             "step": step,
             "phase": Phase.STEP,
             "batch": BatchId(0, step, 1),
-            "age_s": 0.1,
+            "progress_age_s": 0.1,
             "phase_age_s": 0.1,
             "step_s": 0.05,
-            "coll_seq": 1,
+            "collectives_entered": 1,
             "coll_age_s": 0.0,
             "coll_op": "none",
-            "cpu": 1.0,
+            "cpu_cores_used": 1.0,
             "state": "R",
             "flags": flags,
             "wait_share": 0.5,
@@ -83,8 +83,8 @@ def test_a_rank_is_one_byte(told: RankRow, cell: Cell) -> None:
 def test_unreported_ranks_are_absent_and_those_of_a_silent_node_are_marked_silent() -> None:
     blocks = [
         block(row(0), row(1)),
-        block(row(2), row(3, flags=RowFlag.FAILED), node="b", silent=True),
-        NodeRows("c", b"", planned=2),
+        block(row(2), row(3, flags=RowFlag.FAILED), node="b", is_unreachable=True),
+        NodeRows("c", b"", expected_rank_count=2),
     ]
     shown = ranks_view(blocks, [1], 6, over=False)
     assert cells(shown) == [Cell.STEP, Cell.SUSPECT, Cell.SILENT, Cell.FAILED, Cell.ABSENT, Cell.ABSENT]
@@ -100,7 +100,7 @@ def test_each_node_is_shown_with_its_own_ranks_when_rank_counts_differ() -> None
     first, second, last = (block(*[row(rank) for rank in ranks]) for ranks in (range(30), range(30, 40), range(40, 80)))
     assert layout(first, second, last) == [[0, 30, 1], [30, 10, 1], [40, 40, 1]]
     here, there = (block(*[row(rank) for rank in range(at, at + 8)]) for at in (0, 16))
-    assert layout(here, NodeRows("b", b"", planned=8), there) == [[0, 8, 3]]
+    assert layout(here, NodeRows("b", b"", expected_rank_count=8), there) == [[0, 8, 3]]
     assert layout(here, NodeRows("b", b""), there) == [[0, 8, 1], [8, 0, 1], [16, 8, 1]]
 
 
@@ -117,8 +117,8 @@ def test_a_row_with_a_huge_rank_number_costs_no_memory() -> None:
 
 def test_the_pace_is_that_of_the_last_rank() -> None:
     told = pace([block(row(0, 71), row(1, 70, step_s=0.08)), block(row(2, 72, flags=ALIVE | RowFlag.FINISHED))])
-    assert (told.ranks, told.step, told.completed, round(told.step_s, 3)) == (3, 70, 69, 0.08)
-    assert pace([block(row(0, 71), row(1, 1, flags=RowFlag.ALIVE))]).completed == 0
+    assert (told.ranks, told.step, told.completed_step, round(told.step_s, 3)) == (3, 70, 69, 0.08)
+    assert pace([block(row(0, 71), row(1, 1, flags=RowFlag.ALIVE))]).completed_step == 0
     assert pace([]).step == 0
 
 
@@ -174,7 +174,7 @@ def test_the_time_in_which_a_job_hangs_is_no_training() -> None:
 def test_secondary_failures_are_not_shown_as_failed_ranks() -> None:
     play = running()
     gone = [row(0, flags=RowFlag.FAILED), row(1, flags=RowFlag.FAILED)]
-    heard_now = LiveReports(blocks=[block(*gone)])
+    heard_now = LiveReports(node_rows=[block(*gone)])
     assert cells(live_view(play.job, play.now, heard_now)["ranks"]) == [Cell.FAILED, Cell.FAILED], "nobody knows yet"
     play.given(ended("a", 1, killed(1, step=51)))
     shown = live_view(play.job, play.now, heard_now)
@@ -184,7 +184,7 @@ def test_secondary_failures_are_not_shown_as_failed_ranks() -> None:
 
 def test_the_time_between_a_jobs_end_and_its_resume_is_shown_separately() -> None:
     play = running().given(verified(1, 50), After(10.0), asks("stop_now"), heard("a", "idle", 1, step=50))
-    assert play.job.over
+    assert play.job.has_ended
     ended_after = sum(time_by_cause(play.job, play.now, 50).values())
     play.given(After(100.0))
     assert sum(time_by_cause(play.job, play.now, 50).values()) == ended_after
@@ -194,7 +194,7 @@ def test_the_time_between_a_jobs_end_and_its_resume_is_shown_separately() -> Non
 
 def test_live_and_history_views_are_small_plain_json_after_any_failure() -> None:
     play = crashed()
-    heard_now = LiveReports([block(row(0), row(1))], total_steps=2000, metrics={"loss": 2.5}, copies=[(69, 8)])
+    heard_now = LiveReports([block(row(0), row(1))], total_steps=2000, metrics={"loss": 2.5}, node_snapshots=[(69, 8)])
     now, story = live_view(play.job, play.now, heard_now), history_view(play.job)
     json.dumps([now, story], allow_nan=False)
     assert (now["state"], now["step"], now["attempt"], now["memory_copy"]["step"]) == ("RUNNING", 70, 2, 69)

@@ -83,7 +83,7 @@ def crashed() -> Playbook:
 def test_a_running_job_shows_its_ranks() -> None:
     play = running()
     nodes = now_at(
-        row(0), row(1, 119, flags=F.ALIVE | F.IN_COLLECTIVE), total_steps=2000, metrics={"loss": 2.5}, heard_s=0.4
+        row(0), row(1, 119, flags=F.ALIVE | F.IN_COLLECTIVE), total_steps=2000, metrics={"loss": 2.5}, report_age_s=0.4
     )
     shown = job_view(play.job, play.now, nodes)
     assert shown.keys() >= STATUS_KEYS
@@ -101,8 +101,8 @@ def test_a_running_job_shows_its_ranks() -> None:
 
 def test_everything_shown_is_json() -> None:
     play = crashed()
-    nodes = now_at(row(0, age_s=float("inf"), step_s=float("nan")), row(1))
-    limits = Limits(Watchdog()).table()
+    nodes = now_at(row(0, progress_age_s=float("inf"), step_s=float("nan")), row(1))
+    limits = Limits(Watchdog()).list_timeouts()
     for shown in (
         job_view(play.job, play.now, nodes, limits=limits, submitted_unix=1e9),
         verdict_view(play.job),
@@ -253,7 +253,7 @@ def test_a_hang_is_never_reported_as_killed_by_the_signal_that_we_sent() -> None
 
 def test_a_finished_job_shows_its_last_known_ranks_and_nobody_as_alive() -> None:
     play = running().given(verified(1, 120), heard("a", "finished", 1, step=120))
-    nodes = now_at(row(0, flags=F.FINISHED), row(1), total_steps=120, heard_s=5.0)
+    nodes = now_at(row(0, flags=F.FINISHED), row(1), total_steps=120, report_age_s=5.0)
     verdict = verdict_view(play.job, nodes)
     assert verdict.keys() >= STATUS_KEYS | {"exit_code"}
     assert (verdict["attempt"], verdict["total_steps"], verdict["step_s"], verdict["exit_code"]) == (1, 120, 0.051, 0)

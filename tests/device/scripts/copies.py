@@ -7,7 +7,7 @@ import torch
 from tests.device.accelerator import DEVICE, busy
 
 from zrun.core.errors import CheckpointError
-from zrun.core.hooks.dynamo import observed
+from zrun.core.hooks.dynamo import wrap_with_observer
 from zrun.core.ipc.settings import RankSettings
 from zrun.integrations.logged import LoggedValues
 from zrun.restart.models.checksums import checksums
@@ -34,7 +34,7 @@ def staged_on_a_side_stream():
         weights = torch.zeros(17 << 20, device=DEVICE)  # large enough for a host copy to use threads
         busy(0.5)
         weights.add_(1)
-        staged = StagingBuffers(cores=4).copy({0: Shard.whole("weights", weights)})[0]
+        staged = StagingBuffers(cores=4).copy({0: Shard.from_whole_tensor("weights", weights)})[0]
     return [staged.min().item(), staged.max().item()]
 
 
@@ -74,13 +74,13 @@ def reported():
 
 
 def framework_loss():
-    rank, patches = RankContext(0, 1, 1, RankSettings(), heartbeat=Mock(completed=int)), Mock()
+    rank, patches = RankContext(0, 1, 1, RankSettings(), heartbeat=Mock(completed_step=int)), Mock()
     values = LoggedValues(patches, rank)
     values.watch_steps("training_step", int)
     _, observer, guard = patches.observe.call_args.args
     loss = torch.tensor(float("nan")).to(DEVICE)
     busy(2.0)
-    observed(lambda _: loss, observer, guard=guard)(6)
+    wrap_with_observer(lambda _: loss, observer, guard=guard)(6)
     early = recorder_of(rank).finite_loss()
     values.finish()
     return [early, recorder_of(rank).finite_loss()]

@@ -73,13 +73,13 @@ def trial(number, write, delay_s, *, lend=False):
     truth = b"".join(shard.local.detach().cpu().numpy().tobytes() for shard in captured.shards)
     snapshot = snapshots.take(captured, overlap.prepare(DEVICE))
     if lend:
-        snapshots.lend(number, bool)
+        snapshots.lend_to_checkpoint(number, bool)
     busy(delay_s)
     write(model[2].weight)
     snapshots.wait()
     found = [(path, header) for path in "ab" if (header := slot.read(path)) and header["step"] == number]
     if not found:
-        assert snapshot.torn, snapshot.error
+        assert snapshot.was_overlap_discarded, snapshot.error
         return "discarded"
     snapshots.confirm()
     ((path, header),) = found

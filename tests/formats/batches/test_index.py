@@ -66,7 +66,7 @@ def test_the_index_comes_from_the_file_or_the_newest_checkpoint_whichever_is_mor
         read_facts(run, checkpoints)
     saved(checkpoints, 4, {"data": FACTS.to_dict() | {"of a later version": 1}})
     assert read_facts(run, checkpoints) == FACTS
-    run.data.write_text(json.dumps(STREAM.to_dict()))
+    run.data_order_file.write_text(json.dumps(STREAM.to_dict()))
     assert read_facts(run, checkpoints) == STREAM
-    run.data.write_text("{")
+    run.data_order_file.write_text("{")
     assert read_facts(run, checkpoints) == FACTS

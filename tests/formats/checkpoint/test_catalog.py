@@ -26,7 +26,7 @@ def test_runs_find_the_same_pieces_as_a_list(pieces, offsets, shape, rank):
     assert sorted(catalog.pieces(0)) == sorted(pieces)
     wanted = elements(offsets, shape)
     assert sorted(catalog.overlapping("w", offsets, shape)) == sorted(p for p in pieces if wanted & elements(*p[1:]))
-    assert sorted(catalog.own("w", rank)) == sorted(piece for piece in pieces if piece.rank == rank)
+    assert sorted(catalog.own_copy_pieces("w", rank)) == sorted(piece for piece in pieces if piece.rank == rank)
 
 
 @pytest.mark.parametrize(

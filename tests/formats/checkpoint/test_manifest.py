@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.directory import CONTROL, claims, folder_name, overtaken_by, scan
+from zrun.formats.checkpoint.directory import CONTROL, claimed_resume_steps, folder_name, overtaken_by, scan
 from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, ShardFile, TensorEntry
 
 
@@ -128,6 +128,6 @@ def test_a_claim_without_a_resume_step_invalidates_nothing(tmp_path: Path, text:
     claim(tmp_path, 1, 0)
     (tmp_path / CONTROL / "claim-2").write_text(text)
     assert [f.state for f in scan(tmp_path)] == ["complete"]
-    assert max(claims(tmp_path)) == 2, "its number counts all the same"
+    assert max(claimed_resume_steps(tmp_path)) == 2, "its number counts all the same"
     claim(tmp_path, 3, 5)
     assert [f.state for f in scan(tmp_path)] == ["overtaken"]

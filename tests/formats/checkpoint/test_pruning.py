@@ -45,7 +45,7 @@ def reader(folder: Path) -> Iterator[subprocess.Popen[str]]:
 
 def prune(folder: Path, last: int = 1) -> list[int]:
     return [
-        fate.found.step
+        fate.checkpoint_info.step
         for fate in pruning.delete(folder, pruning.plan_pruning(folder, scan(folder), RetentionPolicy(last)))
     ]
 
@@ -68,7 +68,7 @@ def test_a_checkpoint_being_read_is_kept_until_its_reader_finishes_or_dies(
 def test_a_checkpoint_opened_after_the_pruning_decision_is_kept(folder: Path) -> None:
     decided = pruning.plan_pruning(folder, scan(folder), RetentionPolicy(1))
     with read_lock.lock_shared(folder / "step-000002"):
-        assert [fate.found.step for fate in pruning.delete(folder, decided)] == [1]
+        assert [fate.checkpoint_info.step for fate in pruning.delete(folder, decided)] == [1]
     assert steps(folder) == [3, 2]
 
 
@@ -79,7 +79,7 @@ def test_concurrent_readers_are_allowed(folder: Path, reader: subprocess.Popen[s
 
 def test_a_reader_keeps_its_files_after_the_checkpoint_is_renamed(folder: Path) -> None:
     with read_lock.lock_shared(folder / "step-000002") as place:
-        pruning.drop(folder, folder / "step-000002")
+        pruning.discard_save(folder, folder / "step-000002")
         assert os.stat("rank-0.safetensors", dir_fd=place).st_size
         pruning.empty_trash(folder)
         assert os.stat("rank-0.safetensors", dir_fd=place).st_size
@@ -109,10 +109,10 @@ def test_a_pin_holds_for_the_run_that_it_was_made_for(folder: Path) -> None:
     (one,) = (found for found in scan(folder) if found.step == 1)
     pins.pin(folder, one, "2026-01-01T00:00:00Z")
     assert prune(folder) == [2]
-    pruning.drop(folder, folder / "step-000001")
+    pruning.discard_save(folder, folder / "step-000001")
     written.write(folder, 1, attempt=2)
     assert prune(folder) == [], "saved again by a later attempt it is the same checkpoint"
-    pruning.drop(folder, folder / "step-000001")
+    pruning.discard_save(folder, folder / "step-000001")
     written.write(folder, 1, job="another-2")
     assert prune(folder) == [1]
     assert pins.unpin(folder, 1)
@@ -149,7 +149,7 @@ def test_leftovers_are_reported_with_their_age_and_size(folder: Path) -> None:
         ("step-000007.bb", 5, 600.0),
     ]
     assert found[0].what == "unfinished save of attempt 1, which is over"
-    assert all(pruning.clear(folder, one) for one in found)
+    assert all(pruning.delete_leftover(folder, one) for one in found)
     assert list_leftovers(folder, 1600.0) == []
     assert steps(folder) == [3, 2, 1]
 
@@ -173,8 +173,8 @@ def test_a_checkpoint_with_added_files_is_never_deleted(folder: Path) -> None:
 def test_a_replaced_checkpoint_with_added_files_is_set_aside_for_good(folder: Path) -> None:
     add_export(folder / "step-000001")
     warnings: list[str] = []
-    assert not pruning.drop(folder, folder / "step-000001", warnings.append)
-    assert not any(pruning.clear(folder, one) for one in list_leftovers(folder, 0.0))
+    assert not pruning.discard_save(folder, folder / "step-000001", warnings.append)
+    assert not any(pruning.delete_leftover(folder, one) for one in list_leftovers(folder, 0.0))
     (export,) = folder.rglob("export")
     assert (steps(folder), str(export.parent) in warnings[0]) == ([3, 2], True)
 

@@ -21,11 +21,11 @@ def lying(*steps: int, **states: str) -> list[CheckpointInfo]:
 
 
 def kept(decided: list[RetentionDecision]) -> dict[int, str]:
-    return {fate.found.step: fate.reason for fate in decided if fate.keep}
+    return {fate.checkpoint_info.step: fate.reason for fate in decided if fate.keep}
 
 
 def gone(decided: list[RetentionDecision]) -> dict[int, str]:
-    return {fate.found.step: fate.reason for fate in decided if not fate.keep}
+    return {fate.checkpoint_info.step: fate.reason for fate in decided if not fate.keep}
 
 
 def test_the_newest_and_the_periodic_checkpoints_are_kept() -> None:
@@ -64,7 +64,7 @@ def test_no_higher_step_is_deleted_for_a_lower_one():
 
 def test_a_checkpoint_that_could_not_be_read_is_not_deleted_as_damaged():
     newer, older = lying(1, 2, s2="corrupt")
-    found = [replace(newer, trouble=OSError(5, "Input/output error")), older]
+    found = [replace(newer, read_error=OSError(5, "Input/output error")), older]
     assert not gone(apply_policy(found, RetentionPolicy(1), ProtectedSteps(), damaged_too=True))
 
 
@@ -104,7 +104,7 @@ def test_the_last_good_and_all_needed_checkpoints_are_never_deleted(
     decided = apply_policy(
         found, RetentionPolicy(last, every), ProtectedSteps(pinned, read, resumed), damaged_too=damaged
     )
-    assert [fate.found for fate in decided] == found
+    assert [fate.checkpoint_info for fate in decided] == found
     assert all(fate.reason for fate in decided)
     stay = set(kept(decided))
     complete = sorted((step for step, state in states.items() if state == "complete"), reverse=True)

@@ -21,7 +21,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def close(place: Path) -> seal.Seal:
-    return seal.close(place, job="toy-1", attempt=2, step=5, world_size=2, facts={"seed": 7})
+    return seal.seal_checkpoint(place, job="toy-1", attempt=2, step=5, world_size=2, facts={"seed": 7})
 
 
 def held(place: Path) -> seal.Seal:

@@ -28,7 +28,7 @@ def launch_of(run):
 @each_release("failed-stream")
 def test_a_skipped_step_is_known_with_its_data(run):
     skipped = replay_verdict(run)["skipped_data"]
-    assert skipped.keys() == json.loads(run.verdict.read_text())["skipped_data"].keys()
+    assert skipped.keys() == json.loads(run.verdict_file.read_text())["skipped_data"].keys()
     assert list(skipped.values()) == ["step 11, in which rank 0 raised on batch 11 of the stream"]
 
 

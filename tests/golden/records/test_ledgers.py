@@ -20,13 +20,13 @@ from zrun.state.resume.cache import Cache
 
 def up_to(ledger, event):
     """The entries of a job that was killed just after the first such event."""
-    entries = ledger.earlier()
+    entries = ledger.read_earlier_attempts()
     return entries[: entries.index(first(ledger, event)) + 1]
 
 
 @each_release("failed-stream")
 def test_a_checkpoint_of_trainer_has_its_ranks_and_its_position_in_samples(ledger):
-    (training,) = call_history.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.read_training_records(ledger.read_earlier_attempts(), rank=0)
     entry = training.checkpoints[-1]
     resizer = Resizer(MagicMock())
     resizer.load(entry["samples"], entry["samples"]["step"])
@@ -36,7 +36,7 @@ def test_a_checkpoint_of_trainer_has_its_ranks_and_its_position_in_samples(ledge
 
 @each_release("records-resized")
 def test_a_training_is_recognized_with_other_shards(ledger):
-    (training,) = call_history.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.read_training_records(ledger.read_earlier_attempts(), rank=0)
     call = replace(training.call, signature="other", settings=training.call.settings | {SHAPES: "other"})
     assert call_matching.follow_edits(call, [training]) == training.call
 
@@ -77,18 +77,18 @@ def test_a_file_that_a_set_up_has_removed_comes_back(ledger):
 @each_release("failed-stream")
 def test_a_save_that_was_put_back_counts_again(ledger, tmp_path):
     path = tmp_path / "out" / "checkpoint-8" / "optimizer.pt"
-    assert path not in history.replay(ledger.earlier())
-    assert history.replay(history.without_put_back(ledger.earlier()))[path].step == 8
+    assert path not in history.existing_saved_files(ledger.read_earlier_attempts())
+    assert history.existing_saved_files(history.without_put_back(ledger.read_earlier_attempts()))[path].step == 8
 
 
 @each_release("failed-own-saves")
 def test_a_load_has_its_step_and_a_refusal_its_arguments(ledger):
     assert first(ledger, "resumed")["saved_step"] == 5
-    refusals = [entry for entry in ledger.earlier() if entry["event"] == "set-up-failed"]
+    refusals = [entry for entry in ledger.read_earlier_attempts() if entry["event"] == "set-up-failed"]
     assert refusals[0]["arguments"] != refusals[-1]["arguments"]
     assert refusals[0]["error"] == refusals[-1]["error"] is not None
 
 
 @each_release("records-groups")
 def test_groups_that_have_saved_at_the_same_time_are_known(ledger):
-    assert history.has_concurrent_groups(ledger.earlier())
+    assert history.has_concurrent_groups(ledger.read_earlier_attempts())

@@ -49,7 +49,7 @@ def test_a_sessions_loader_has_a_position_in_samples(run):
 @each_release("failed-stream")
 def test_an_inner_model_is_described_with_its_adapter(run):
     with last_checkpoint(run) as source:
-        description = StateDicts(source).info("model")["inner_models"]["net"]
+        description = StateDicts(source).model_description("model")["inner_models"]["net"]
 
     assert description["config"]["architectures"] == ["LlamaForCausalLM"]
     assert description["adapters"]["default"]["target_modules"] == ["v_proj"]
@@ -65,4 +65,4 @@ def test_peft_loads_the_export_of_that_model(run, tmp_path):
         weights = AutoPeftModelForCausalLM.from_pretrained(tmp_path / "exported").state_dict()
         assert sum("lora_" in name for name in weights) == 2
         for name, weight in weights.items():
-            assert torch.equal(weight, source.whole(f"model/net.{name}")), name
+            assert torch.equal(weight, source.read_whole_tensor(f"model/net.{name}")), name

@@ -36,7 +36,7 @@ def test_a_streams_batch_has_its_number_and_the_digest_of_its_content(run):
 
 @each_release("failed-stream")
 def test_a_checkpoint_of_trainer_has_its_position_in_the_stream(ledger):
-    (training,) = call_history.replay(ledger.earlier(), rank=0)
+    (training,) = call_history.read_training_records(ledger.read_earlier_attempts(), rank=0)
     position = checkpoint_positions.load(SimpleNamespace(id=training.id, gather=lambda value: [value]), 16)
     assert (position["epoch"], position["reader"]["batches"]) == (0, 16)
     assert position["reader"]["streams"][0]["position"] == 17  # Accelerate reads one batch ahead
@@ -46,7 +46,7 @@ def test_a_checkpoint_of_trainer_has_its_position_in_the_stream(ledger):
 def test_a_repeated_step_must_have_its_recorded_learning_rate(run):
     recorder = make_recorder()
     rates = LearningRates(recorder)
-    rates.expect(attempt=1, resumed=8)
+    rates.start_comparing(attempt=1, resumed=8)
     optimizer = SimpleNamespace(param_groups=[{"lr": 0.01 * (1 - 8 / 25)}])
     assert rates.add(9, optimizer, at_once=False) == []
     (risk,) = rates.add(10, optimizer, at_once=False)
@@ -59,7 +59,7 @@ def test_the_records_of_a_frameworks_repeated_step_show_what_was_restored(run):
     before, again = (make_recorder().read(attempt, after=8)[9] for attempt in (1, 3))
     tolerances = {Part.WEIGHTS: 0.0, Part.MOMENTS: 0.0}
     comparison = compare(before, again, tolerances)
-    assert comparison.identical == {Part.WEIGHTS, Part.MOMENTS}
+    assert comparison.identical_parts == {Part.WEIGHTS, Part.MOMENTS}
     assert comparison.causes == [Part.GENERATORS], "Lightning's checkpoint has no generators"
 
 

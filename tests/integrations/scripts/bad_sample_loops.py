@@ -67,7 +67,7 @@ def decode(indices):
 
 def as_fatal(error):
     """Return the failed read that the rank would report if the error ended the script."""
-    samples.investigate([error])
+    samples.run_deferred_tasks([error])
     return report.describe(error).get("failed_read")
 
 

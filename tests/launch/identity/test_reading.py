@@ -10,7 +10,7 @@ import pytest
 
 from zrun.launch.identity.reading import Reader
 from zrun.launch.identity.values import Identity, Value
-from zrun.launch.identity.variables import counting
+from zrun.launch.identity.variables import identifying_variables
 
 DAY_S = 86400
 
@@ -26,7 +26,7 @@ def project(tmp_path, monkeypatch):
 
 def read(arguments, *, by_command=True, **variables):
     reader = Reader(Path.cwd(), {"TMPDIR": tempfile.gettempdir()} | variables, time.time() - 3)
-    return Identity("", reader.words(arguments.split(), by_command=by_command)).hidden("job")
+    return Identity("", reader.words(arguments.split(), by_command=by_command)).with_hashed_texts("job")
 
 
 def relation(before, now):
@@ -197,7 +197,7 @@ def test_a_pipe_equals_nothing():
 )
 def test_a_variable_that_only_resembles_a_systems_counts(assignment):
     variables = dict([assignment.split("=")])
-    assert counting(variables) == variables
+    assert identifying_variables(variables) == variables
 
 
 def test_what_systems_set_does_not_count():
@@ -206,12 +206,12 @@ def test_what_systems_set_does_not_count():
         "_MLFLOW_TELEMETRY_SESSION_ID=f60e "
         "KUBERNETES_SERVICE_HOST=a WEB_SERVICE_HOST=a WEB_SERVICE_PORT=1 WEB_PORT=a WEB_PORT_80_TCP_ADDR=a WEB_SIZE=1"
     )
-    assert counting(dict(one.split("=") for one in given.split())) == {"WEB_SIZE": "1"}
+    assert identifying_variables(dict(one.split("=") for one in given.split())) == {"WEB_SIZE": "1"}
 
 
 def variable(name, text, nodes=""):
     value = Reader(Path.cwd(), {"SLURM_JOB_NODELIST": nodes}, time.time()).value(text, name, by_command=False)
-    return Identity("", [value]).hidden("job")
+    return Identity("", [value]).with_hashed_texts("job")
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def test_a_message_starts_on_a_line_of_its_own(capfdbinary):
 
 def test_only_streams_that_pass_through_are_terminals_or_merged():
     layout = read_layout({"tee": "1:1"}, 3, frozenset({0, 1}))
-    assert layout.channels({STDOUT, STDERR}, merged=True) == [
+    assert layout.choose_channels({STDOUT, STDERR}, merged=True) == [
         [Channel.TERMINAL, Channel.STDOUT],
         [Channel.PIPE, Channel.TERMINAL],
         [Channel.PIPE, Channel.PIPE],

@@ -16,6 +16,6 @@ def test_the_delay_doubles_up_to_its_limit_until_it_is_reset():
 def test_only_consecutive_crashes_exhaust_the_restarts():
     tracker = RestartTracker(0.5, 3.0)
     for code in [1, 1, -signal.SIGKILL] + [1] * crash_loop.LIMIT:
-        assert not tracker.exhausted
+        assert not tracker.is_at_crash_limit
         tracker.record_exit(code, 1, reset_backoff=False)
-    assert tracker.exhausted
+    assert tracker.is_at_crash_limit

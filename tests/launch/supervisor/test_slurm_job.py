@@ -50,7 +50,7 @@ def test_next_job_gives_up_the_old_nodes_only_if_slurm_ended_them(tmp_path, monk
     choice = JobFile(
         folder.root.parent, JobSpec("gpt2", ["train.py"]), fresh=False, slurm=slurm_job.SlurmJob("8")
     ).choose()
-    assert (choice.folder, choice.requeued) == (folder, fenced)
+    assert (choice.folder, choice.was_killed_by_slurm) == (folder, fenced)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_node_requeues_only_a_job_from_which_slurm_has_removed_the_batch_host(
     facts = {"JobState": "RUNNING", "Restarts": "0", "BatchHost": "n1", "NodeList": "n[2-3]"}
     monkeypatch.setattr(batch_host, "describe", lambda _: facts | changes)
     monkeypatch.setattr(batch_host, "run", run)
-    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", task="2"), RunFolder(tmp_path), was_signalled=True)
+    batch_host.requeue_if_lost(slurm_job.SlurmJob("7", array_task="2"), RunFolder(tmp_path), was_signalled=True)
     assert [command[2] for command in commands if command[1] == "requeue"] == requeued
 
 

@@ -170,7 +170,7 @@ def test_term_preempts_the_job_once_the_coordinator_answers(supervised: Supervis
 
 def test_term_after_the_end_shortens_the_lingering(supervised: Supervised) -> None:
     supervised.start([{**SERVES, "for_s": 0.1, "verdict": "SUCCEEDED", "linger_s": 60}], [{"for_s": 0.5, "exit": 0}])
-    until("the verdict", supervised.folder.verdict.exists)
+    until("the verdict", supervised.folder.verdict_file.exists)
     supervised.process.terminate()
     assert supervised.end() == 0
 

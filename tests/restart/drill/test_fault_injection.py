@@ -19,8 +19,8 @@ __all__ = ["_hooks_are_taken_away"]
 
 def test_each_step_leaves_its_batch_and_what_was_reported_to_the_last_bit(tmp_path: Path) -> None:
     one = Rank(tmp_path)
-    assert one.rank.trace is not None
-    one.rank.trace.record_metrics({"loss": 0.1 + 0.2})
+    assert one.rank.drill_tracer is not None
+    one.rank.drill_tracer.record_metrics({"loss": 0.1 + 0.2})
     one.step(1)
     one.step(2)
     begun, first, second = one.lines()
@@ -59,7 +59,7 @@ def test_out_of_memory_is_what_the_allocator_itself_raises(tmp_path: Path) -> No
 
 def test_a_poisoned_batch_cannot_be_read_in_any_attempt_and_the_others_can(tmp_path: Path) -> None:
     for attempt in (1, 2):
-        faults = Rank(tmp_path, ("poison", 5), attempt=attempt).rank.faults
+        faults = Rank(tmp_path, ("poison", 5), attempt=attempt).rank.fault_injector
         assert faults is not None
         faults.before_read(4, BatchId(0, 4, 7))
         with pytest.raises(ValueError, match="e0-s000005-00000007 cannot be read"):
@@ -93,7 +93,7 @@ def test_a_slow_rank_sleeps_once_in_each_step(tmp_path: Path, monkeypatch: pytes
 
 def test_a_rank_without_faults_is_only_traced(tmp_path: Path) -> None:
     one = Rank(tmp_path)
-    assert one.rank.faults is None
+    assert one.rank.fault_injector is None
     one.step(1)
     assert len(one.lines()) == 2
 

@@ -9,7 +9,7 @@ from torch import nn
 
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.ipc.settings import RankSettings
-from zrun.drill.answer import Resume, answer
+from zrun.drill.answer import Resume, judge_resume
 from zrun.drill.compare import compare
 from zrun.drill.restores import compare_restores
 from zrun.drill.traces import TraceReader
@@ -71,19 +71,24 @@ def drilled(folder, fails_after, **options):
     calm, disturbed = Drill(str(folder / "calm")), Drill(str(folder / "disturbed"))
     attempt(calm, 1, 6)
     attempt(disturbed, 2, 6, attempt(disturbed, 1, fails_after), **options)
-    runs = [TraceReader(one.traces).read() for one in (calm, disturbed)]
+    runs = [TraceReader(one.traces_dir).read() for one in (calm, disturbed)]
     restores = compare_restores(*runs)
-    return answer(runs[1], compare(*runs), None, finished=True, restores=restores).resume, restores
+    return judge_resume(runs[1], compare(*runs), None, finished=True, restores=restores).resume, restores
 
 
 def test_a_sound_resume_is_equal_in_all_its_parts(tmp_path):
     resume, restores = drilled(tmp_path, 5)
-    assert (resume, restores.outcome, restores.compared, restores.left_out) == (Resume.NONDETERMINISTIC, "equal", 4, [])
+    assert (resume, restores.outcome, restores.compared_count, restores.left_out) == (
+        Resume.NONDETERMINISTIC,
+        "equal",
+        4,
+        [],
+    )
 
 
 def test_a_step_that_only_creates_the_state_before_the_load_does_not_count(tmp_path):
     _, restores = drilled(tmp_path, 5, trial_step=True)
-    assert (restores.outcome, restores.compared) == ("equal", 4)
+    assert (restores.outcome, restores.compared_count) == ("equal", 4)
 
 
 @pytest.mark.parametrize(

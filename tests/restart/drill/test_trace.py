@@ -34,5 +34,5 @@ def test_a_resume_that_zrun_did_not_see_is_placed_by_its_weights(tmp_path):
     _, saves = train(calm, 1, models, 4)
     for model, state in zip(models, saves[1], strict=True):
         model.load_state_dict(state)
-    trace, _ = train(Drill(str(tmp_path / "disturbed"), baseline=str(calm.traces)), 2, models, 1)
-    assert trace.offset == 2
+    trace, _ = train(Drill(str(tmp_path / "disturbed"), baseline=str(calm.traces_dir)), 2, models, 1)
+    assert trace.step_offset == 2

@@ -128,7 +128,7 @@ def test_the_users_choice_is_respected(restart):
 
 def continue_unasked(monkeypatch, tmp_path):
     monkeypatch.setenv(env.RUN_DIR, str(tmp_path))
-    (mark := RunFolder(tmp_path).unasked).touch()
+    (mark := RunFolder(tmp_path).auto_resume_marker).touch()
     return mark
 
 

@@ -100,6 +100,6 @@ def test_work_at_risk_is_reported_once(durations, every, total, expected):
     interval, warnings = SaveClock(None, accumulate([0, *durations]).__next__), {}
     for step in range(1, len(durations) + 1):
         interval.step_done()
-        if text := interval.warning(every, total):
+        if text := interval.take_unsaved_work_warning(every, total):
             warnings[step] = " ".join(text.split()[4:6])
     assert warnings == expected

@@ -60,7 +60,7 @@ def test_a_stop_saves_its_step_once_and_waits_for_the_disk(begin, step, saves):
 def test_a_retry_saves_at_the_last_step_before_the_exception(begin):
     first = begin()
     train(Program(), range(1, 14))
-    assert first.rank.boundary == 13
+    assert first.rank.last_savable_step == 13
     program = Program()
     begin(2, save_at=13)
     train(program, range(11, 16))
@@ -91,7 +91,7 @@ def test_nothing_is_forced_with_saving_off_or_while_zrun_only_observes(begin, en
     with save_requests.SaveRequests(program) as requests:
         requests.step_done(1)
         assert not attempt.rank.heartbeat.has_flag(Flag.STOPS_AT_STEP)
-    assert (program.saves, attempt.rank.heartbeat.completed()) == ([], 1)
+    assert (program.saves, attempt.rank.heartbeat.completed_step()) == ([], 1)
 
 
 def test_a_forced_save_that_fails_is_reported_and_training_continues(begin):
@@ -108,7 +108,9 @@ def test_half_an_hour_of_unsaved_work_forces_a_save_if_the_disk_has_room(begin, 
     attempt, program, timer = begin(), Program(), program_saver.EverySeconds
     monkeypatch.setattr(program_saver, "free_bytes", lambda _: free)
     monkeypatch.setattr(
-        program_saver, "EverySeconds", lambda *args: timer(*args, lambda: step_s * attempt.rank.heartbeat.completed())
+        program_saver,
+        "EverySeconds",
+        lambda *args: timer(*args, lambda: step_s * attempt.rank.heartbeat.completed_step()),
     )
     train(program, range(1, 21))
     assert program.saves == saves

@@ -60,7 +60,7 @@ def test_a_save_that_has_replaced_the_reported_one_is_reported_before_an_error(s
         with Path("epoch-2.pt").open("r+b") as file:
             file.truncate(100)
 
-    for listener in script_hooks_of(attempt.rank).failed:
+    for listener in script_hooks_of(attempt.rank).error_callbacks:
         listener(ValueError())
     assert announced(attempt) == steps
 
@@ -175,7 +175,7 @@ def test_the_files_that_a_session_has_not_read_do_not_show_that_it_has_started_o
     start(1).train(2)
     training = training_of(start(2).rank)
     training.use_session()
-    assert training.protection.has_loaded() is None
+    assert training.protection_reporter.has_loaded() is None
 
 
 @pytest.mark.parametrize(

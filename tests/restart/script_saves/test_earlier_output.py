@@ -321,7 +321,7 @@ def test_the_next_attempt_is_plain_unless_the_coordinator_has_found_the_refusal_
 
 
 def test_the_values_of_a_resume_option_come_first():
-    failure = SetUpFailure(named=frozenset({OUT}), may_be_option=True)
+    failure = SetUpFailure(folders_named_in_error=frozenset({OUT}), may_be_option=True)
     state = RetryState(RetryStage.SUSPECTED)
     assert retries.after_failure(state, failure) == state
 

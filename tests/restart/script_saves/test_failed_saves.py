@@ -71,4 +71,4 @@ def test_a_folder_that_could_not_be_renamed_keeps_its_files(start):
     with pytest.raises(OSError, match=r"not empty|exists"):
         Path("staging/step-2").rename("out/step-2")
     start(2)
-    assert Path("staging/step-2/model.pt").absolute() in hooks.current().earlier
+    assert Path("staging/step-2/model.pt").absolute() in hooks.current().earlier_files

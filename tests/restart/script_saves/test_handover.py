@@ -329,7 +329,7 @@ def test_zruns_own_records_are_no_part_of_a_save(start):
     run(start(1), *FOLDERS)
     assert Path("run/audit/steps-of-attempt-1").is_dir()
     start(2)
-    created = {save.id.step: save.folders for save in replay_saves(hooks.current().entries)}
+    created = {save.id.step: save.created_folders for save in replay_saves(hooks.current().entries)}
     assert created == {step: {Path(f"out/checkpoint-{step}").resolve()} for step in (2, 4)}
 
 

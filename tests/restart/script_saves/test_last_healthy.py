@@ -17,7 +17,7 @@ from zrun.watch.rank.metrics import recorder_of
 def test_a_save_of_the_step_before_the_bad_loss_does_not_displace_the_one_before_it(tmp_path, steps, kept):
     saves = {tmp_path / f"save-{step}.pt": SaveId(1, step) for step in steps}
     with closing(RankEventWriter(tmp_path / "notes")) as notes:
-        rank = RankContext(0, 2, 1, RankSettings(), notes=notes)
+        rank = RankContext(0, 2, 1, RankSettings(), event_writer=notes)
         recorder_of(rank).watch(28, {"loss": 1.0})
         recorder_of(rank).watch(29, {"loss": math.nan})
         keeper = LastHealthySave(rank, tmp_path / "preserved")

@@ -201,7 +201,7 @@ def test_an_error_in_tracking_does_not_break_the_save(attempt, monkeypatch, caps
 def test_a_truncated_ledger_line_hides_no_later_entry(tmp_path):
     (tmp_path / "saved-work.jsonl").write_text('{"event": "wri')
     Ledger(tmp_path, 1, 0).append("stepped")
-    assert Ledger(tmp_path, 2, 0).earlier() == [{"event": "stepped", "attempt": 1, "rank": 0}]
+    assert Ledger(tmp_path, 2, 0).read_earlier_attempts() == [{"event": "stepped", "attempt": 1, "rank": 0}]
 
 
 def test_rotation_preserves_every_earlier_checkpoint(attempt):

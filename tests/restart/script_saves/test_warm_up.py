@@ -23,7 +23,7 @@ def first_attempt(start):
 def test_a_load_after_a_warm_up_is_verified_and_continues_the_count(start):
     second = start(2).train(3).load().train(4).save()
     assert second.outcome == ([8], [True], [])
-    assert second.rank.heartbeat.completed() == 12
+    assert second.rank.heartbeat.completed_step() == 12
     assert not Path("run/preserved").exists()
     assert start(3).train(3).load().train().outcome == ([12], [True], [])
 

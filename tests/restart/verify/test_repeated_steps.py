@@ -107,7 +107,9 @@ def test_a_run_of_a_release_without_these_records_is_not_checked(start, tmp_path
 
 def test_only_the_three_steps_after_a_save_are_measured(start, monkeypatch):
     measured = []
-    monkeypatch.setattr(loop_measures, "latest_loss", lambda: measured.append(first.rank.heartbeat.completed() + 1))
+    monkeypatch.setattr(
+        loop_measures, "latest_loss", lambda: measured.append(first.rank.heartbeat.completed_step() + 1)
+    )
     first = start(1)
     first.train(5).save().train(20)
     assert measured == [6, 7, 8]

@@ -30,7 +30,7 @@ def test_a_correct_resume_is_verified_and_continues_the_step_count(start, dtype)
     first.train(2)
     second = start(2).load().train(3).save()
     assert second.outcome == ([5], [True], [])
-    assert second.rank.heartbeat.completed() == 8
+    assert second.rank.heartbeat.completed_step() == 8
     assert start(3).load().train().outcome == ([8], [True], [])
 
 
@@ -51,14 +51,14 @@ def empty_step(attempt, rate, gradient=torch.zeros_like):
 def test_an_empty_step_before_the_load_is_not_the_start_of_training(start, rate, gradient):
     start(1).train(5).save()
     second = empty_step(start(2), rate, gradient)
-    assert second.rank.heartbeat.completed() == 0
+    assert second.rank.heartbeat.completed_step() == 0
     assert second.load().train().outcome == ([5], [True], [])
 
 
 @pytest.mark.parametrize(("gradient", "steps"), [(torch.zeros_like, 1), (torch.ones_like, 2)])
 def test_a_warm_up_from_zero_counts_and_only_a_first_step_can_be_empty(start, gradient, steps):
     first = empty_step(empty_step(start(1), 0.0, gradient), 0.0, gradient)
-    assert first.rank.heartbeat.completed() == steps
+    assert first.rank.heartbeat.completed_step() == steps
 
 
 def test_weights_that_were_not_loaded_are_named(start):

@@ -48,7 +48,7 @@ def attempt(tmp_path, monkeypatch, request):
         writer = RankEventWriter(notes, None)
         request.addfinalizer(writer.forget)
         options = RankSettings(**{"save_every_steps": 3, **(settings or {})})
-        monkeypatch.setattr(context, "_here", [context.RankContext(0, 1, number, options, notes=writer)])
+        monkeypatch.setattr(context, "_here", [context.RankContext(0, 1, number, options, event_writer=writer)])
         with Session(**objects) as session:
             for batch in session.steps(total=total):
                 step(session, batch)
@@ -323,7 +323,7 @@ def test_edits_to_imported_user_modules_are_found(tmp_path, monkeypatch):
     for file, text in zip(files, ["x = 2", "x = 1", "", "x = 2"], strict=True):
         file.write_text(text)
     files[2].unlink()
-    assert Sources(tmp_path / "record.json").edited() == [str(files[0])]
+    assert Sources(tmp_path / "record.json").detect_edited_files() == [str(files[0])]
 
 
 def stock_training(attempt, model, loss, make_optimizer=torch.optim.AdamW, until=None):

@@ -108,4 +108,4 @@ def test_an_optimizer_that_accumulates_while_another_steps_is_named(accumulates)
             slow.step()
         accumulation.under_way()
     accumulation.close()
-    assert ["slow" in name for name in accumulation.unprotected] == [True] * accumulates
+    assert ["slow" in name for name in accumulation.unprotected_optimizers] == [True] * accumulates

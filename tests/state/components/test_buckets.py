@@ -98,9 +98,9 @@ def test_what_cannot_be_primed_is_only_warned_of_where_the_order_of_a_sum_matter
     # What torch leaves on a parameter whose optimizer runs inside backward.
     ddp.module.weight._in_backward_optimizers = []
     state = DdpState("model/", ddp)
-    assert state.obstacles() == []
+    assert state.inexact_resume_reasons() == []
     monkeypatch.setattr(dist, "get_world_size", lambda group=None: 3)
-    (told,) = state.obstacles()
+    (told,) = state.inexact_resume_reasons()
     assert "cannot be restored with an optimizer that runs inside backward" in told
 
 

@@ -55,7 +55,7 @@ def test_cast_parameters_buffers_and_optimizer_state_resume_exactly_twice(tmp_pa
         saved = state
         model, optimizer, state = build()
         there_and_back(tmp_path / str(steps[0]), saved, state)
-        assert saved.misfits() == []
+        assert saved.unrestorable_changes() == []
     assert train(model, optimizer, range(6, 8)) == expected
 
 

@@ -46,7 +46,7 @@ def test_a_change_of_one_bit_shows_in_the_checksum_of_its_pack_alone():
 
 
 def written(comparisons):
-    return sorted(name for comparison in comparisons for name in comparison.writes.values())
+    return sorted(name for comparison in comparisons for name in comparison.shards_to_write.values())
 
 
 def test_weights_that_diverge_are_kept_per_rank_and_the_minority_is_named():
@@ -61,7 +61,7 @@ def test_weights_that_diverge_are_kept_per_rank_and_the_minority_is_named():
 def test_shards_are_compared_with_their_own_replicas_only():
     ranks = Ranks(4)
     found = ranks.compare([1, 2, 1, 2], offsets=(0, 2, 0, 2))
-    assert [comparison.equal for comparison in found] == [[(0, 2)], [(1, 3)]] * 2
+    assert [comparison.equal_ranks for comparison in found] == [[(0, 2)], [(1, 3)]] * 2
     assert ranks.compare([3, 4, 3, 4], offsets=(0, 2, 0, 2))[0] is found[0]
     ranks.compare([5, 6, 5, 7], offsets=(0, 2, 0, 2))
     assert [str(found) for found in ranks.diverged] == ["weight on rank 3 differs from rank 1"]
@@ -100,7 +100,7 @@ def test_weights_outside_ddp_count_as_replicated_once_they_have_changed_in_locks
 
 def test_a_tensor_that_one_rank_cannot_read_fails_the_comparison_on_all():
     def act(rank, replicas):
-        shard = Shard.whole("weight", torch.eye(2))
+        shard = Shard.from_whole_tensor("weight", torch.eye(2))
         with pytest.raises(CheckpointError, match=r"rank 1: .*make it dense"):
             replicas.compare([replace(shard, local=shard.local.to_sparse()) if rank else shard], ())
 

@@ -338,10 +338,10 @@ def test_a_metric_that_is_not_asked_to_keep_its_state_is_named(tmp_path: Path) -
     import torchmetrics
 
     metric, other = torchmetrics.MeanMetric(), torchmetrics.MeanMetric()
-    assert ["omits state" in text for text in TrainState(extras={"mean": metric}).obstacles()] == [True]
+    assert ["omits state" in text for text in TrainState(extras={"mean": metric}).inexact_resume_reasons()] == [True]
     metric.persistent(True)
     other.persistent(True)
-    assert TrainState(extras={"mean": metric}).obstacles() == []
+    assert TrainState(extras={"mean": metric}).inexact_resume_reasons() == []
     metric.update(torch.tensor([1.0, 5.0]))
     there_and_back(tmp_path, TrainState(extras={"mean": metric}), TrainState(extras={"mean": other}))
     other.update(torch.tensor(6.0))
@@ -355,7 +355,7 @@ def test_a_wrapper_that_only_forwards_an_optimizers_state_is_not_reported() -> N
     model = nn.Linear(1, 1)
     wrapped = AcceleratedOptimizer.__new__(AcceleratedOptimizer)  # its __init__ wants the state of a whole Accelerator
     wrapped.optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    assert TrainState(model, wrapped).obstacles() == []
+    assert TrainState(model, wrapped).inexact_resume_reasons() == []
 
 
 def test_a_default_device_of_the_scripts_changes_nothing(tmp_path: Path) -> None:

@@ -57,7 +57,7 @@ class Cache(Twenty):
 
 
 def missing():
-    return training_of(current_rank()).protection.missing
+    return training_of(current_rank()).protection_reporter.missing
 
 
 @pytest.mark.parametrize(

@@ -283,7 +283,7 @@ def test_a_reread_shows_its_progress(said, monkeypatch):
 def test_the_cost_of_a_reread_is_known_in_advance(kind, least, most, monkeypatch):
     monkeypatch.setattr(loader_cursor, "time", SimpleNamespace(monotonic=partial(next, itertools.count())))
     attempt(partial(loader_of, kind), stop=(0, 50))
-    assert least <= training_of(current_rank()).protection.reread_s <= most
+    assert least <= training_of(current_rank()).protection_reporter.reread_s <= most
 
 
 def test_packing_keeps_values():

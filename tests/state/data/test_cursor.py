@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from zrun.core.errors import UsageError
 from zrun.formats.batches.cursor import Cursor, Span, StreamCursor
-from zrun.state.data.shares import cut, share_of
+from zrun.state.data.shares import share_of, split_global_batch
 
 
 @given(st.integers(1, 500), st.integers(1, 64), st.integers(0, 3))
@@ -39,7 +39,7 @@ def test_shares_are_contiguous_and_differ_by_one_at_most(size: int, world_size: 
 def test_ranks_have_equally_many_micro_batches_whose_weights_give_the_mean(
     size: int, world_size: int, micro: int | None
 ) -> None:
-    cuts = [cut(size, rank, world_size, micro) for rank in range(world_size)]
+    cuts = [split_global_batch(size, rank, world_size, micro) for rank in range(world_size)]
     assert len({len(c.ranges) for c in cuts}) == 1
     assert sorted(place for c in cuts for a, b in c.ranges for place in range(a, b)) == list(range(size))
     if micro:
@@ -53,7 +53,7 @@ def test_ranks_have_equally_many_micro_batches_whose_weights_give_the_mean(
 
 
 def test_an_even_cut_has_weight_one_in_all() -> None:
-    assert sum(cut(64, 1, 2, 8).weights) == pytest.approx(1.0)
+    assert sum(split_global_batch(64, 1, 2, 8).weights) == pytest.approx(1.0)
 
 
 @pytest.mark.parametrize(("samples", "batch"), [(0, 4), (4, 0)])

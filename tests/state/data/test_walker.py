@@ -71,7 +71,11 @@ def test_a_fingerprint_changes_with_its_value_only():
 def test_it_names_what_it_has_cut_off_or_cannot_see_into():
     walker = Walker()
     paths(SimpleNamespace(rows=[Slotted(n) for n in range(5000)], position=iter(range(3))), walker)
-    assert (list(walker.cut), list(walker.opaque), walker.is_complete) == (["root.rows"], ["root.position"], True)
+    assert (list(walker.partly_examined_values), list(walker.opaque_objects), walker.is_complete) == (
+        ["root.rows"],
+        ["root.position"],
+        True,
+    )
     chain = None
     for _ in range(100):
         chain = SimpleNamespace(next=chain)
@@ -165,7 +169,7 @@ def test_no_object_keeps_the_walk_from_the_others(kind):
 def test_what_cannot_be_read_is_cut_and_counts_as_changed():
     rows = ODD["items"]()
     walker = Walker()
-    assert list(paths(rows, walker)) == list(walker.cut) == ["root"]
+    assert list(paths(rows, walker)) == list(walker.partly_examined_values) == ["root"]
     assert walker.fingerprint(rows) != walker.fingerprint(rows)
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.state.checkpointer import Folder, Job, save, saved
 
 from zrun.core.errors import CheckpointError
-from zrun.formats.checkpoint.directory import claims, scan
+from zrun.formats.checkpoint.directory import claimed_resume_steps, scan
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.disk import save as disk_save
 
@@ -37,7 +37,7 @@ def test_a_restart_on_a_full_disk_costs_no_checkpoint(folder: Folder, monkeypatc
         disk.setattr(os, "fsync", full)
         with pytest.raises(CheckpointError, match="disk full"):
             folder.open(2, claim=0)
-    assert claims(folder.path) == {1: 0}
+    assert claimed_resume_steps(folder.path) == {1: 0}
     restored = folder.restore(Job(), attempt=3)
     assert restored.progress.step == 100
     save(folder.open(3, claim=100, keep_last=2), Job(), 110)
@@ -124,8 +124,8 @@ def test_the_initial_checkpoint_is_found_again_after_a_fault_before_the_first_sa
         here = Job(seed=9)
         restored = made.restore(here.train_state, str(folder.path / named), {})
         assert restored.progress is not None
-        assert (restored.progress.step, restored.own, here.state()) == (500, False, job.state())
+        assert (restored.progress.step, restored.has_own_checkpoint, here.state()) == (500, False, job.state())
         made.claim(500)
         assert scan(folder.path) == [], "it was put away"
     save(made, here, 500)
-    assert folder.restore(Job(), attempt=4, owner="other-2", resume=str(folder.path / named)).own
+    assert folder.restore(Job(), attempt=4, owner="other-2", resume=str(folder.path / named)).has_own_checkpoint

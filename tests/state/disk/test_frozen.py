@@ -174,7 +174,7 @@ def test_the_store_is_a_leftover_once_no_checkpoint_refers_to_it(tmp_path):
     assert export_checkpoint(aside, tmp_path / "out", "torch").warnings == []
     shutil.rmtree(aside)
     (leftover,) = list_leftovers(directory, time.time())
-    assert pruning.clear(directory, leftover)
+    assert pruning.delete_leftover(directory, leftover)
     assert stored_bytes(tmp_path) == 0
 
 

@@ -85,10 +85,10 @@ def test_the_newest_checkpoint_tells_more_than_an_estimate(outlook: Any, tmp_pat
 
 
 def test_the_estimate_counts_the_peak_number_of_checkpoints() -> None:
-    assert Retention(3).copies == 4
-    assert Retention(3, 1000, 2000).copies == 4
-    assert Retention(3, 1000, 10_000).copies == 11
-    assert Retention(0).copies == 2
+    assert Retention(3).peak_checkpoint_count == 4
+    assert Retention(3, 1000, 2000).peak_checkpoint_count == 4
+    assert Retention(3, 1000, 10_000).peak_checkpoint_count == 11
+    assert Retention(0).peak_checkpoint_count == 2
 
 
 def test_required_and_free_space_are_reported(outlook: Any, tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def exact(strategy):
     expected = digest(train(training, range(SAVED + 1, LAST + 1)))
     if not isinstance(training, strategies.Pipeline):
         training.evaluate()
-    assert not (risks := changes.check(train_state.flatten()[1]) + train_state.obstacles()), risks
+    assert not (risks := changes.check(train_state.flatten()[1]) + train_state.inexact_resume_reasons()), risks
     assert "fp16" not in strategy or 0 < training.model.skipped_steps < SAVED
     assert digest(train(restored(strategy, strategy), range(SAVED + 1, LAST + 1))) == expected
 
@@ -120,14 +120,14 @@ def omits(strategy):
     checkpoints.claim(0)
     with mock.patch.object(frozen, "_SMALLEST_SHARD", 1):
         checkpoints.track_frozen(train_state, 0, may_store=True)
-        checkpoints.frozen.begin(restored=False, from_scratch=True)
+        checkpoints.frozen_tensors.begin(restored=False, from_scratch=True)
     for step in range(1, SAVED + 1):
         train(training, [step])
-        checkpoints.frozen.step_done()
-        checkpoints.frozen.wait()
+        checkpoints.frozen_tensors.step_done()
+        checkpoints.frozen_tensors.wait()
     progress = Progress(SAVED, strategy=strategy_of(training.model, None))
     checkpoints.request(train_state, progress, {}, plan=frozen.SavePlan(omit_frozen=True))
-    chunks = manifest.read(checkpoints.settle().path).tensors["model/mlp.0.bias"].chunks
+    chunks = manifest.read(checkpoints.wait_for_result().path).tensors["model/mlp.0.bias"].chunks
     assert all(chunk.is_omitted for chunk in chunks)
 
 
@@ -139,7 +139,7 @@ def loads(strategy, saved_as=None):
         view = engine_view(training)
         assert any(name.endswith("exp_avg") for name in view)
         for name, tensor in view.items():
-            assert torch.equal(source.whole(name), tensor), name
+            assert torch.equal(source.read_whole_tensor(name), tensor), name
     train(training, [SAVED + 1])
     if isinstance(training, strategies.DeepSpeed) and (saved_as or strategy).startswith("deepspeed"):
         assert training.model.global_steps == SAVED + 1

@@ -29,7 +29,7 @@ def seeded() -> Iterator[BatchSeeder]:
     here = get_seeder()
     assert here is not None
     yield here
-    here.off()
+    here.stop_seeding()
 
 
 def read(
@@ -78,7 +78,7 @@ def test_a_stream_draws_by_the_number_of_the_batch(seeded: BatchSeeder) -> None:
 
 
 def test_switched_off_it_leaves_everything_alone(seeded: BatchSeeder) -> None:
-    seeded.off()
+    seeded.stop_seeding()
     loader: Any = DataLoader(Noisy(), batch_size=3)
     torch.manual_seed(1)
     first = [batch.tolist() for batch in loader]

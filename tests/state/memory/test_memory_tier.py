@@ -291,7 +291,7 @@ def test_an_interrupted_initial_checkpoint_is_made_up_for(train, tmp_path):
 def test_saves_make_their_own_copy_after_one_has_delayed_snapshots(train, monkeypatch, capsys):
     monkeypatch.setattr("zrun.state.memory.cadence.MemoryCadence.due", lambda *_, **__: True)
     monkeypatch.setattr("zrun.state.memory.memory_tier._MAX_POSTPONED_S", -1)
-    lent = record_calls(monkeypatch, Snapshots, "lend", lambda _, step, __: step)
+    lent = record_calls(monkeypatch, Snapshots, "lend_to_checkpoint", lambda _, step, __: step)
     released = hold_save(monkeypatch, 4)
 
     def in_step(step):
@@ -329,7 +329,7 @@ def test_snapshots_are_freed_within_a_step_when_the_agent_asks_and_return_when_i
                     thread.join()
         if step == 14:
             agent.limit_memory(RankMemory.SNAPSHOTS, 1 << 30, wanted=False)
-        held[step] = sum(bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS), agent.read().memory_step
+        held[step] = sum(bool((tmp_path / kind).stat().st_size) for kind in SNAPSHOT_SLOTS), agent.read().snapshot_step
 
     train((18, "after"), total=20, in_step=in_step)
     assert [held[step] for step in (9, 10, 13, 17)] == [(2, 8), (0, None), (0, None), (1, 16)]
@@ -349,7 +349,7 @@ def test_the_first_snapshot_leaves_room_for_a_consolidated_state(train, tmp_path
 
     train(in_step=in_step)
     assert seen[-1].state_bytes > 0
-    assert (seen[-1].memory_step is not None) == taken
+    assert (seen[-1].snapshot_step is not None) == taken
 
 
 def test_the_copy_for_saves_is_reported_and_freed_when_the_agent_asks(train, tmp_path):

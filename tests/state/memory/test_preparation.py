@@ -34,7 +34,7 @@ def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_pat
     preparation.start(slot, CUDA)
     assert is_resting.wait(60)
     assert preparation.state is SlotState.PINNING
-    preparation.stop()
+    preparation.cancel_and_wait()
     assert runtime.cudaHostRegister.call_count == 1
 
     monkeypatch.setattr(slot_preparation, "time_to_pin", lambda _: 0)

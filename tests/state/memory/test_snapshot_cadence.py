@@ -15,7 +15,7 @@ def schedule(cadence, steps, costs, *, step_s=0.1, slot_at=lambda _: SlotState.R
         occasion = (occasions or {}).get(step, Occasion.PERIODIC)
         now = Measurements(step_s, cost_s, trained_s=step * step_s, spent_s=spent_s, slot=slot_at(step), **measured)
         if (cadence.due(step) or occasion is not Occasion.PERIODIC) and cadence.allows(step, now, occasion):
-            cadence.taken(step, now)
+            cadence.schedule_after_snapshot(step, now)
             taken.append(step)
             cost_s = next(costs)
             spent_s += cost_s or 0
@@ -126,7 +126,7 @@ def test_an_explicit_cadence_starts_at_the_resumed_step_and_ignores_the_cost(eve
 
 def test_a_checkpoint_brings_one_snapshot_forward():
     cadence = MemoryCadence("auto")
-    cadence.taken(100, Measurements(0.1, 1.0, trained_s=10))
+    cadence.schedule_after_snapshot(100, Measurements(0.1, 1.0, trained_s=10))
     assert not cadence.due(100, checkpoint=True)
     assert not cadence.due(101)
     assert cadence.due(101, checkpoint=True)
@@ -134,10 +134,10 @@ def test_a_checkpoint_brings_one_snapshot_forward():
 
 def test_on_several_nodes_a_snapshot_lives_long_enough_to_be_mirrored():
     cadence = MemoryCadence("auto", nodes=2)
-    cadence.taken(10, Measurements(0.1, 0.0001))
-    assert cadence.next_at == 60
+    cadence.schedule_after_snapshot(10, Measurements(0.1, 0.0001))
+    assert cadence.next_try_step == 60
     assert not cadence.allows(60, Measurements(0.1, 0.0001, mirror_wait_s=15), Occasion.PERIODIC)
-    assert cadence.next_at == 210
+    assert cadence.next_try_step == 210
 
 
 def test_on_several_nodes_every_checkpoint_has_the_snapshot_of_its_step():
@@ -149,8 +149,8 @@ def test_on_several_nodes_every_checkpoint_has_the_snapshot_of_its_step():
 def test_overlapped_snapshots_leave_a_step_for_comparison_and_time_to_seal():
     def interval(**measured):
         cadence = MemoryCadence("auto")
-        cadence.taken(1000, Measurements(1.0, **measured))
-        return cadence.next_at - 1000
+        cadence.schedule_after_snapshot(1000, Measurements(1.0, **measured))
+        return cadence.next_try_step - 1000
 
     assert [interval(cost_s=0.001, overlapped_s=seconds) for seconds in (0, 0.4, 10)] == [1, 2, 20]
     assert interval(cost_s=0.1, overlapped_s=0.4) == 20

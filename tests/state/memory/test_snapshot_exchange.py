@@ -21,16 +21,16 @@ def test_copying_sealing_and_the_lost_lead_are_each_charged_once_and_allocating_
     monkeypatch.setattr(snapshot_exchange, "synchronize", lambda _: spend(lead_s))
     spending = Spending(None)
     exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, spending)
-    snapshots = SimpleNamespace(sealing=False, pending=None, lent=lambda: (False, False))
+    snapshots = SimpleNamespace(is_sealing=False, pending=None, slots_being_read=lambda: (False, False))
 
     def meet(step, *, accumulating=False):
         spend(1)
         exchange.step_done()
-        return exchange.meet(snapshots, step, accumulating=accumulating, device_s=0).measured
+        return exchange.exchange_measurements(snapshots, step, accumulating=accumulating, device_s=0).worst_measurements
 
     exchange.await_devices(set())
-    exchange.meet(snapshots, 1, accumulating=False, device_s=0)
-    with exchange.pause():
+    exchange.exchange_measurements(snapshots, 1, accumulating=False, device_s=0)
+    with exchange.timed_pause():
         spend(10)
     snapshots.pending = Snapshot(1, 0, setup_s=8, indices=[], contended_s=3, sealed=True)
     meet(2, accumulating=True)

@@ -27,7 +27,7 @@ from zrun.state.components.progress import Progress, SaveOutcome
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.resume.cache import Cache
-from zrun.state.resume.cache_settings import frugal
+from zrun.state.resume.cache_settings import with_cache_defaults
 from zrun.state.saves.saving import NoCheckpoints
 from zrun.watch.errors import failed_writes, report
 from zrun.watch.rank.metrics import recorder_of
@@ -68,13 +68,13 @@ def start(attempt, tmp_path, monkeypatch):
 def test_the_room_is_checked_again_after_a_save_and_before_the_next(start, monkeypatch, capsys):
     job = start()
     size = job.save(1).bytes
-    assert job.cache.admits()
+    assert job.cache.check_disk_room()
     monkeypatch.setattr(file_system, "free_bytes", lambda _: size + 100)
     job.save(2)
-    assert not job.cache.admits()
+    assert not job.cache.check_disk_room()
     assert "zrun writes no timed checkpoints" in capsys.readouterr().err
     monkeypatch.setattr(file_system, "free_bytes", lambda _: 4 * size)
-    assert job.cache.admits()
+    assert job.cache.check_disk_room()
 
 
 def test_it_holds_one_also_after_a_resume_and_is_announced_once(start, capsys):
@@ -93,7 +93,7 @@ def test_what_the_user_has_configured_is_no_cache(start, chosen):
     job.save(5)
     room.make_room(QUOTA)
     job.cache.training_ended(framework_saved=True)
-    assert (job.steps(), job.cache.admits(), job.cache.counts_other_saves) == ([5], True, False)
+    assert (job.steps(), job.cache.check_disk_room(), job.cache.counts_other_saves) == ([5], True, False)
 
 
 @pytest.mark.parametrize("unshared", [False, True])
@@ -109,7 +109,7 @@ def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
     job = start()
     job.save(1)
     pins.pin(job.directory, *scan(job.directory), at="")
-    job.cache.requested(2)
+    job.cache.note_user_request(2)
     job.save(2)
     job.save(3, key="total_steps")
     job.save(4)
@@ -121,7 +121,7 @@ def test_the_save_before_a_time_limit_is_a_cache_and_the_users_next_one_is_not(s
     job = start()
     (tmp_path / "run" / OWN_SAVE_REQUEST).touch()
     for step in (1, 2):
-        job.cache.requested(step)
+        job.cache.note_user_request(step)
         job.save(step)
     job.cache.training_ended(framework_saved=True)
     assert job.steps() == [2]
@@ -154,7 +154,9 @@ def test_an_interval_that_the_job_names_applies_even_if_it_is_the_default(tmp_pa
     (tmp_path / "t.py").touch()
     (file := tmp_path / "job.yaml").write_text(f"name: a\nrun: t.py\ncheckpoint: {{{text}}}")
     file.write_text(to_yaml(load_job(file, caller_env={})))
-    settings = frugal(rank_settings.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, [])))
+    settings = with_cache_defaults(
+        rank_settings.settings(load_job(file, caller_env={}), LaunchPlan(1, 0, 1, 1, "", 0, []))
+    )
     assert (settings.save_every_steps, settings.save_every_auto) == (steps, is_auto)
 
 
@@ -181,7 +183,7 @@ def test_a_full_disk_ends_the_cache_while_it_lasts(start, monkeypatch, error, fu
     (wrapped := RuntimeError("the save failed")).__cause__ = error
     room.make_room(wrapped)
     assert job.steps() == ([] if full else [5])
-    assert [one.cache.admits() for one in (job, start(2))] == [not full] * 2
+    assert [one.cache.check_disk_room() for one in (job, start(2))] == [not full] * 2
 
 
 def _fill_another_device():
@@ -200,7 +202,7 @@ def test_it_stays_if_another_file_system_is_full(start, write):
     with pytest.raises((OSError, RuntimeError)) as raised:
         write()
     room.make_room(raised.value)
-    assert (job.steps(), job.cache.admits()) == ([5], True)
+    assert (job.steps(), job.cache.check_disk_room()) == ([5], True)
 
 
 @pytest.mark.parametrize(("loss", "disposable"), [(0.5, [5]), (float("nan"), [])])
@@ -228,7 +230,7 @@ def test_a_save_that_did_not_fit_stops_the_timed_ones_and_keeps_its_predecessor(
     job.save(5)
     monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
     job.cache.save_ended(SaveOutcome(9, None, 0.0, error=DiskFullError("disk full")))
-    assert (job.steps(), job.cache.admits()) == ([5], False)
+    assert (job.steps(), job.cache.check_disk_room()) == ([5], False)
 
 
 def test_a_write_of_the_script_is_repeated_once_the_cache_is_gone(start):
@@ -242,7 +244,7 @@ def test_a_write_of_the_script_is_repeated_once_the_cache_is_gone(start):
     torch.save(Weights(), "final.pt")
     assert torch.load("final.pt", weights_only=False) == 7
     with pytest.raises(OSError, match="quota"):
-        room.retrying(over_quota)
+        room.retry_if_disk_full(over_quota)
 
 
 def test_a_record_that_cannot_be_written_switches_nothing_off_and_is_written_later(attempt, monkeypatch, capsys):
@@ -272,9 +274,9 @@ def test_timed_checkpoints_resume_once_a_probe_fits(start, monkeypatch, capsys):
         with monkeypatch.context() as full:
             full.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
             room.make_room(QUOTA)
-            assert not job.cache.admits()
-        assert job.cache.admits()
-    assert start(2).cache.admits()
+            assert not job.cache.check_disk_room()
+        assert job.cache.check_disk_room()
+    assert start(2).cache.check_disk_room()
     assert capsys.readouterr().err.count("has room again") == 2
 
 
@@ -282,11 +284,11 @@ def test_after_a_quota_only_a_new_launch_tries_checkpoints_that_are_larger_than_
     monkeypatch.setattr(failed_writes, "PROBE_BYTES", 8)
     job = start()
     room.make_room(OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), "final.pt"))
-    assert not job.cache.admits()
+    assert not job.cache.check_disk_room()
     monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: disk")
-    assert not start(2).cache.admits()
+    assert not start(2).cache.check_disk_room()
     monkeypatch.setenv(env.RESTART_CAUSE, "asked for")
-    assert start(3).cache.admits()
+    assert start(3).cache.check_disk_room()
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -308,7 +310,7 @@ def test_a_probe_judges_a_write_that_has_failed_without_an_errno(start, monkeypa
         assert full_disks([], fields["file_without_space"])[0].endswith(f"while writing {tmp_path / 'final.pt'}")
     else:
         assert (job.steps(), fields["outage"], fields["code"]) == ([5], "storage", "write-failed")
-        assert start(2).cache.admits()
+        assert start(2).cache.check_disk_room()
 
 
 def test_a_checkpoint_that_was_passed_over_stays_until_its_step_is_reached(start):

@@ -13,7 +13,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.state.components import rng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
-from zrun.state.resume.cache_settings import frugal
+from zrun.state.resume.cache_settings import with_cache_defaults
 from zrun.state.resume.managed_state import ManagedTraining
 from zrun.watch.guard import Guard
 from zrun.watch.rank import context
@@ -145,7 +145,7 @@ def test_a_comparison_that_a_lost_peer_has_interrupted_reports_nothing(risks):
     reader, batches = start(loader, seed=0)
     steps(reader, batches, 5)
     errors = []
-    guard = Guard.calling(errors.append)
+    guard = Guard.with_error_handler(errors.append)
     resumed = EpochReader(guard, loader, cursor=Cursor([loader], guard.wrap(lose_peer)))
     resumed.load_state_dict(stored(reader.state_dict()))
     resumed.begin_epoch()
@@ -175,7 +175,10 @@ def test_a_path_to_resume_from_is_reported_as_ignored(resume, codes, risks, monk
 
 
 def test_only_default_checkpoint_settings_become_frugal():
-    usual, chosen = frugal(RankSettings()), frugal(RankSettings(save_every_steps=50, keep_last=5))
+    usual, chosen = (
+        with_cache_defaults(RankSettings()),
+        with_cache_defaults(RankSettings(save_every_steps=50, keep_last=5)),
+    )
     assert (usual.save_every_steps, usual.keep_last, usual.keep_every_steps) == (None, 1, None)
     assert usual.save_every_auto
     assert (chosen.save_every_steps, chosen.save_every_s, chosen.keep_last) == (50, None, 5)

@@ -44,8 +44,8 @@ def test_which_saves_are_small(tmp_path, monkeypatch, is_cache, step, stop_in_s,
     saves.set_up(state)
     saves.begin(restored=False, from_scratch=True)
     saves.step_done()
-    checkpoints.frozen.wait()
+    checkpoints.frozen_tensors.wait()
     checkpoints.request(state, Progress(step), {}, plan=saves.plan(step))
-    size = checkpoints.settle().bytes
+    size = checkpoints.wait_for_result().bytes
     saves.end()
     assert (size < SMALL, size > 3 * LAYER, stored_bytes(tmp_path)) == (is_small, not is_small, 0)

@@ -25,7 +25,7 @@ __all__ = ["install", "start"]
 def test_zruns_own_state_is_compared_as_it_was_restored(start, after_hooks, change, expected):
     attempt = adam(start(2)).train(3)
     (state := TrainState(attempt.model, attempt.optimizers)).flatten()
-    verifier_of(attempt.rank).restored(state, 3)
+    verifier_of(attempt.rank).record_restored_state(state, 3)
     change(attempt)
     verifier_of(attempt.rank).check_restored(after_hooks=after_hooks)
     assert results(attempt.train()) == expected
@@ -35,7 +35,7 @@ def test_zruns_own_state_is_compared_as_it_was_restored(start, after_hooks, chan
 def test_a_callback_that_changes_restored_weights_ends_the_job(start):
     attempt = start(2).train()
     (state := TrainState(attempt.model, attempt.optimizers)).flatten()
-    verifier_of(attempt.rank).restored(state, 1)
+    verifier_of(attempt.rank).record_restored_state(state, 1)
     attempt.model[0].bias.data.zero_()
     with pytest.raises(ResumeRiskError, match=r"a callback changed 1 of 4 tensors \(.*0\.bias\)"):
         verifier_of(attempt.rank).check_restored(after_hooks=True)

@@ -160,4 +160,4 @@ def test_what_ranks_do_for_a_save_in_the_background_is_not_taken_for_training(ma
     ended(stage, stage.launch("train.py", "3"))
     (default,) = set(map(int, re.findall(r"group (\d+)", stage.out())))  # saves use no process group
     assert {note["code"] for note in stage.notes("group")} == {default}
-    assert {record.group for record in stage.heartbeat().ring()} == {default}
+    assert {record.group for record in stage.heartbeat().read_recent_collectives()} == {default}

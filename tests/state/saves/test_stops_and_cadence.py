@@ -37,14 +37,14 @@ def page(tmp_path: Path) -> tuple[StopHandler, HeartbeatReader]:
 def test_a_request_ahead_is_acknowledged_and_one_behind_is_not(page: tuple[StopHandler, HeartbeatReader]) -> None:
     stops, agent = page
     stops.on_step_start(1)
-    assert agent.read().ack_seq == 0
+    assert agent.read().acknowledged_request_number == 0
     agent.write_order(StopKind.STOP, 1, 4, 0, 2000.0)
     stops.on_step_start(5)
-    assert agent.read().ack_seq == 0
+    assert agent.read().acknowledged_request_number == 0
     assert stops.on_step_end(5) is StopKind.NONE
     agent.write_order(StopKind.STOP, 2, 6, 0, 2000.0)
     stops.on_step_start(6)
-    assert agent.read().ack_seq == 2
+    assert agent.read().acknowledged_request_number == 2
     assert stops.requested()
 
 
@@ -113,7 +113,7 @@ def test_a_request_that_is_never_confirmed_is_given_up_at_its_deadline(
     stops, agent = page
     agent.write_order(StopKind.STOP, 3, 8, 0, 1003.0)
     assert stops.on_step_end(8) is StopKind.NONE
-    assert agent.read().ack_seq == 3
+    assert agent.read().acknowledged_request_number == 3
 
 
 def test_a_withdrawn_request_ends_the_wait(page: tuple[StopHandler, HeartbeatReader]) -> None:

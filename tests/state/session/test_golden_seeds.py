@@ -134,7 +134,7 @@ def read_for_a_framework(workers):
     try:
         return [batch.tolist() for batch in DataLoader(Samples(), 3, shuffle=True, num_workers=workers)][1][0]
     finally:
-        seeder.off()
+        seeder.stop_seeding()
 
 
 @pytest.mark.parametrize("workers", [0, 1])

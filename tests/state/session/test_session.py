@@ -129,12 +129,12 @@ def test_the_heartbeat_follows_a_session(make_stage: MakeStage) -> None:
         (Phase.OWN, "tokenize"),
     } <= seen
     state = stage.heartbeat(1).read()
-    assert (state.step, state.completed, state.total_steps, state.phase) == (6, 6, 6, Phase.DONE)
+    assert (state.step, state.completed_step, state.total_steps, state.phase) == (6, 6, 6, Phase.DONE)
     assert Flag.STOPS_AT_STEP | Flag.FINISHED | Flag.RECORDER in state.flags
     assert Flag.IN_LOADER not in state.flags
     assert str(state.batch).startswith("e1-s000006-")
     assert state.metrics["loss"] > 0
-    assert state.coll_seq == state.coll_done > 6
+    assert state.collectives_entered == state.collectives_finished > 6
 
 
 def order(stage: Stage, kind: StopKind, sequence: int, step: int, confirmed: int = 0) -> None:
@@ -143,19 +143,19 @@ def order(stage: Stage, kind: StopKind, sequence: int, step: int, confirmed: int
 
 
 def all_acknowledged(stage: Stage, sequence: int) -> bool:
-    return all(stage.heartbeat(rank).read().ack_seq == sequence for rank in range(stage.ranks))
+    return all(stage.heartbeat(rank).read().acknowledged_request_number == sequence for rank in range(stage.ranks))
 
 
 def test_a_confirmed_stop_saves_at_one_step_on_all_ranks_and_ends_with_code_0(make_stage: MakeStage) -> None:
     stage = make_stage(2)
     toy(stage)
     process = stage.launch("train.py", "100000", "0.02")
-    until("some steps", lambda: stage.heartbeat().read().completed >= 3)
+    until("some steps", lambda: stage.heartbeat().read().completed_step >= 3)
     # As the agent does: a step some rank may be past already is raised until everybody has acknowledged it.
     sequence, step = 1, stage.heartbeat().read().step
     while not all_acknowledged(stage, sequence):
         heartbeats = [stage.heartbeat(rank).read() for rank in (0, 1)]
-        if any(d.step > step and d.ack_seq != sequence for d in heartbeats) or sequence == 1:
+        if any(d.step > step and d.acknowledged_request_number != sequence for d in heartbeats) or sequence == 1:
             sequence, step = sequence + 1, max(d.step for d in heartbeats) + 1
             order(stage, StopKind.STOP, sequence, step)
         time.sleep(0.005)
@@ -202,12 +202,12 @@ def test_a_rank_inside_a_collective_is_seen_there_and_the_other_is_not(make_stag
     waiting, absent = stage.heartbeat(0).read(), stage.heartbeat(1).read()
     assert waiting.in_collective
     assert waiting.coll_op == "all_reduce"
-    assert waiting.coll_seq == absent.coll_seq + 1
+    assert waiting.collectives_entered == absent.collectives_entered + 1
     assert waiting.coll_bytes == 4 * (4 * 8 + 8 + 8 + 1)
     assert not absent.in_collective
     os.kill(absent.pid, signal.SIGKILL)
     note = stage.note("last-words", 0, final=True)
-    assert note["collective"] == f"all_reduce #{waiting.coll_seq}" or note["collective"] is None
+    assert note["collective"] == f"all_reduce #{waiting.collectives_entered}" or note["collective"] is None
     assert note["exception"] in {"RuntimeError", "torch.distributed.DistBackendError"}
     assert note["where"] == "train.py:25"
     assert note["step"] == 4
@@ -348,7 +348,7 @@ def test_a_bad_loss_on_one_rank_ends_all_before_the_step_is_done(
         assert words in told["message"]
         assert (told["step"], told["phase"], told["batch"]) == (25, "step", told["batch"])
         assert told["batch"] == stage.out(rank).split()[-1].strip("\x1e")
-        assert stage.heartbeat(rank).read().completed == 24
+        assert stage.heartbeat(rank).read().completed_step == 24
     assert max(f.step for f in scan(stage.folder / "checkpoints")) == (20 if words else 30)
 
 

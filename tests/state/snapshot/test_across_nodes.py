@@ -3,7 +3,7 @@
 import pytest
 from tests.support.state.snapshot_cluster import KEY, cluster, shards
 
-from zrun.core.ipc.snapshots import label
+from zrun.core.ipc.snapshots import snapshot_file_name
 from zrun.state.snapshot.index import build_index
 
 __all__ = ["cluster"]
@@ -11,7 +11,7 @@ __all__ = ["cluster"]
 
 def test_each_rank_gets_its_own_state_and_only_the_lost_nodes_ranks_read_from_others(cluster):
     assert cluster.restore(6) == [([shard.local.tolist() for shard in shards(rank, 6)], rank) for rank in range(6)]
-    assert cluster.opened == {label(rank, "slot-a") for rank in (2, 3, 4, 5)}
+    assert cluster.opened == {snapshot_file_name(rank, "slot-a") for rank in (2, 3, 4, 5)}
 
 
 @pytest.mark.parametrize("world", [1, 4, 12])

@@ -72,7 +72,7 @@ def test_the_checkpoint_verifies_and_gives_each_rank_its_own_state(persist, tmp_
         with CheckpointReader(folder, manifest.read_outline(folder, rank=rank), rank, 6) as source:
             for shard in own:
                 shard.local.fill_(-1)
-                source.fill(shard)
+                source.read_into_shard(shard)
             assert source.values["rank"] == rank
         assert [shard.local.tolist() for shard in own] == [shard.local.tolist() for shard in shards(rank, 6)]
 

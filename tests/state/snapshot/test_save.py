@@ -37,10 +37,10 @@ def test_each_rank_can_lend_every_shard_that_it_writes_to_a_checkpoint(tmp_path,
     )
     for state, snapshots in zip(states, node.snapshots, strict=True):
         snapshots.take(state)
-        copy = snapshots.lend(1, lambda: True)
-        assert copy.tensors.keys() == state.replicas.writes.keys()
+        copy = snapshots.lend_to_checkpoint(1, lambda: True)
+        assert copy.tensors.keys() == state.replica_comparison.shards_to_write.keys()
         assert all(torch.equal(tensor, state.shards[at].local) for at, tensor in copy.tensors.items())
-        assert copy.digests() == {at: digest_of(tensor) for at, tensor in copy.tensors.items()}
+        assert copy.wait_for_digests() == {at: digest_of(tensor) for at, tensor in copy.tensors.items()}
 
 
 def test_frozen_weights_are_copied_again_only_if_they_change(tmp_path, monkeypatch):

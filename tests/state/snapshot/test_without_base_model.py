@@ -64,7 +64,7 @@ def take(attempt, step=3, snapshots=None):
     snapshots = snapshots or snapshots_of(attempt)
     assert attempt.frozen.is_settled()
     state = attempt.checkpoints.capture(attempt.state, Progress(step))
-    snapshot = snapshots.take(state, None, attempt.frozen.omitted_in_memory(snapshots.held(state)))
+    snapshot = snapshots.take(state, None, attempt.frozen.omitted_in_memory(snapshots.own_shards(state)))
     snapshots.wait()
     assert snapshot.sealed
     return round(snapshot.bytes / LAYER)
@@ -132,7 +132,7 @@ def test_a_complete_save_does_not_borrow_such_a_snapshot(tmp_path, base):
     first = Attempt(tmp_path, Tuned(base=base)).train()
     snapshots = snapshots_of(first)
     take(first, 3, snapshots)
-    assert snapshots.lend(3, lambda: True) is None
+    assert snapshots.lend_to_checkpoint(3, lambda: True) is None
 
 
 def test_a_replica_that_differs_keeps_its_own_layer(tmp_path, base, on_ranks):

@@ -18,7 +18,7 @@ def held(name, size=8, copies=Replication.EQUAL, digest="x", at=0, whole=16):
 def compare(ranks, consensus=None, preferred=None):
     """One process speaks for all ranks, unless it is one of several."""
     parts = Parts(consensus or Consensus(0, 1), len(ranks))
-    own = [ranks[rank] for rank in parts.own]
+    own = [ranks[rank] for rank in parts.own_parts]
 
     def digests(asked):
         return [{index: mine[index][1] for index in indices} for mine, indices in zip(own, asked, strict=True)]
@@ -27,7 +27,7 @@ def compare(ranks, consensus=None, preferred=None):
 
 
 def assign(ranks):
-    return [comparison.writes for comparison in compare(ranks)]
+    return [comparison.shards_to_write for comparison in compare(ranks)]
 
 
 def test_equal_shards_are_spread_evenly() -> None:
@@ -37,7 +37,7 @@ def test_equal_shards_are_spread_evenly() -> None:
 
 def test_preferred_ranks_write_all_that_they_hold() -> None:
     ranks = [[held("v"), held("w"), held("own", copies=Replication.OWN, digest=str(rank))] for rank in range(4)]
-    written = [sorted(plan.writes.values()) for plan in compare(ranks, preferred=range(2))]
+    written = [sorted(plan.shards_to_write.values()) for plan in compare(ranks, preferred=range(2))]
     assert written == [["own", "v"], ["own#rank-1", "w"], ["own#rank-2"], ["own#rank-3"]]
 
 
@@ -73,25 +73,25 @@ def test_the_plan_and_the_catalog_agree_with_a_comparison_of_every_pair(describe
     ]
     found = compare(ranks)
     stored = [
-        [stored_as(mine[at][0], name) for at, name in one.writes.items()]
+        [stored_as(mine[at][0], name) for at, name in one.shards_to_write.items()]
         for mine, one in zip(ranks, found, strict=True)
     ]
     catalog = collect_catalog(Parts(Consensus(0, 1), len(ranks)), stored)()
     for rank, (mine, comparison) in enumerate(zip(ranks, found, strict=True)):
         for index, (shard, digest) in enumerate(mine):
             equal = tuple(other for other, theirs in enumerate(ranks) if (shard, digest) in theirs)
-            assert comparison.equal[index] == equal
+            assert comparison.equal_ranks[index] == equal
             first = next(content for theirs in ranks for one, content in theirs if one == shard)
             whole = next(own[shard.name] for own in wholes if shard.name in own)
-            own = [piece for piece in catalog.own(shard.name, rank) if piece.offsets == shard.offsets]
+            own = [piece for piece in catalog.own_copy_pieces(shard.name, rank) if piece.offsets == shard.offsets]
             if (digest, shard.shape) == (first, (whole,)):
                 (piece,) = catalog.overlapping(shard.name, shard.offsets, shard.local)
                 assert not own
                 assert piece.rank in equal
-                assert comparison.writers[index] == (piece.rank,)
+                assert comparison.writer_ranks[index] == (piece.rank,)
             else:
                 assert own == [(rank, shard.offsets, shard.local)]
-                assert comparison.writers[index] == equal
+                assert comparison.writer_ranks[index] == equal
 
 
 def test_what_a_rank_receives_does_not_grow_with_the_job() -> None:

@@ -22,7 +22,7 @@ threads = pytest.mark.parametrize("threads", [1, 4])
 class File:
     """Returns less than was asked for, as a network file system may."""
 
-    block = MIB
+    preferred_read_size = MIB
 
     def __init__(self, tensor):
         self.data = bytearray(b"head") + view_of(tensor)

@@ -7,7 +7,7 @@ import pytest
 from zrun.state.tensors import allowance
 from zrun.state.tensors.save_reserve import StateSizes, measure, reserve_bytes
 
-SIZES = StateSizes(whole=960, weights=320, of_rank=15)
+SIZES = StateSizes(total_bytes=960, weight_bytes=320, rank_bytes=15)
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_the_reserve_is_what_a_save_can_bring_to_the_node(ranks, memory, saves_s
 def test_replicas_count_once():
     shards = [SimpleNamespace(name="model/w", bytes=100), SimpleNamespace(name="optimizer/w/exp_avg", bytes=25)]
     sizes = measure(shards, [4, 1], {"model/w"}, 4)
-    assert sizes == StateSizes(whole=200, weights=100, of_rank=125)
+    assert sizes == StateSizes(total_bytes=200, weight_bytes=100, rank_bytes=125)
     assert reserve_bytes(sizes, range(2, 4), 1000, saves_shards=False) == 200
 
 
@@ -46,5 +46,5 @@ def test_sharded_saves_are_the_remedy_only_where_they_free_enough(monkeypatch, s
     monkeypatch.setattr(allowance, "_save_reserve_bytes", 0)
     monkeypatch.setattr(allowance, "_gathered_bytes", 0)
     monkeypatch.setattr(allowance, "_saves_shards", saves_shards)
-    allowance.report_state(StateSizes(whole=800, weights=100, of_rank=100), ranks)
+    allowance.report_state(StateSizes(total_bytes=800, weight_bytes=100, rank_bytes=100), ranks)
     assert ("sharded saves" in allowance.describe_remedy(missing)) == helps

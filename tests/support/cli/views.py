@@ -32,15 +32,21 @@ def as_json(view):
 def render(play, capsys, rows=(), standings=None):
     """Return the text of each view. The console has polled after every event."""
     job, now = play.job, play.now
-    machine, viewer, story, events = JobMachine(job.job), Viewer(Target(job.job, "", None), owner=True), Story(), []
+    machine, viewer, story, events = JobMachine(job.job), Viewer(Target(job.job, "", None), owns_job=True), Story(), []
     for number, at, event, actions in play.journal:
         machine.handle(event, number, at)
         viewer._show(decode_status(as_json(job_view(machine.job, at, {}))), at)
-        entry = Entry(n=number, job=job.job, at=at, wall="", event=event)
-        events += map(story.tell, as_json([event_line(entry), *(decision_line(entry, one) for one in actions)]))
-    status = as_json(job_view(job, now, {"a": LiveNode(rows=rows, total_steps=400, standings=standings or {})}))
+        entry = Entry(n=number, job=job.job, at=at, wall_timestamp="", event=event)
+        events += map(
+            story.format_record, as_json([event_line(entry), *(decision_line(entry, one) for one in actions)])
+        )
+    status = as_json(
+        job_view(job, now, {"a": LiveNode(rows=rows, total_steps=400, collective_positions=standings or {})})
+    )
     viewer._show(decode_status(status), now)
-    reports = LiveReports([NodeRows("a", pack_rows(list(rows)))], 400, standings=lambda _: standings or {})
+    reports = LiveReports(
+        [NodeRows("a", pack_rows(list(rows)))], 400, collective_positions_of=lambda _: standings or {}
+    )
     page = as_json({"story": history_view(job), "now": {**live_view(job, now, reports), "stragglers": []}})
     screen = Console(file=io.StringIO(), width=250)
     screen.print(render_screen(decode(DashboardState, page), 250, 40))

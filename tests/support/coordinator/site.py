@@ -40,7 +40,7 @@ class AtOnce:
         self.n += 1
         n = self.n
         try:
-            asyncio.get_running_loop().call_soon(lambda: self.cluster.committed(n))
+            asyncio.get_running_loop().call_soon(lambda: self.cluster.handle_commit(n))
         except RuntimeError:
             pass  # before the server runs: the test commits by hand
         return Entry(n, job, at, "2026-01-01T00:00:00.000Z", event)
@@ -58,9 +58,9 @@ class Site:
         self.folder.mkdir()
         spec = spec_to_dict(JobSpec(name="toy", run=["x.py"]))
         submit_job(self.cluster, Submitted("toy-0001", spec, str(self.folder)))
-        self.cluster.committed(1)
+        self.cluster.handle_commit(1)
         self.changes = ChangeFeed()
-        self.cluster.changed = self.changes.touch
+        self.cluster.on_job_changed = self.changes.mark_changed
         self.keys = Keys(TOKEN)
         self.commands = Commands(self.cluster, embedded=False)
         self.gated = Gateway(self.commands, self.keys, "127.0.0.1", {"/login.js"})

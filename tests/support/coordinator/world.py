@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from tests.simulation.loggers import make_log
 
-from zrun.coordinator.api.agents import handle_frame, join
+from zrun.coordinator.api.agents import handle_frame, register_connection
 from zrun.coordinator.cluster import startup
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import submit_job
@@ -63,7 +63,7 @@ class World:
         return cluster
 
     def connect(self, boot: str = "b1") -> Link:
-        return join(self.cluster, Hello(1, "n1", boot, "test"))
+        return register_connection(self.cluster, Hello(1, "n1", boot, "test"))
 
     def say(self, **fields: Any) -> list[Event]:
         """Report, and give the events that came of it."""
@@ -73,7 +73,7 @@ class World:
         report = NodeReport("n1", self.link.boot, self.serial, 0, jobs, Vitals(), 0.0)
         handle_frame(self.cluster, self.link, encode(report))
         self.cluster.check_progress()
-        self.cluster.committed(len(self.journal.entries))
+        self.cluster.handle_commit(len(self.journal.entries))
         return [e.event for e in self.journal.entries[before:]]
 
     def pass_time(self, seconds: float, *, report: dict[str, Any] | None = None) -> list[Event]:
@@ -85,7 +85,7 @@ class World:
             if report is not None and turn % 4 == 3:
                 self.say(**report)
             self.sweep.run()
-            self.cluster.committed(len(self.journal.entries))
+            self.cluster.handle_commit(len(self.journal.entries))
         return [e.event for e in self.journal.entries[before:]]
 
 
@@ -112,13 +112,13 @@ def block(step: int, *, flags: RowFlag = RowFlag.STOPS_AT_STEP, others: int | No
             "pid": 10 + rank,
             "phase": Phase.STEP if at > 1 else Phase.FIRST_STEP,
             "batch": None,
-            "age_s": 0.0,
+            "progress_age_s": 0.0,
             "phase_age_s": 0.0,
             "step_s": 0.1,
-            "coll_seq": 0,
+            "collectives_entered": 0,
             "coll_age_s": 0.0,
             "coll_op": "none",
-            "cpu": 1.0,
+            "cpu_cores_used": 1.0,
             "state": "R",
             **more,
         }

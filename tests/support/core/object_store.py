@@ -19,7 +19,7 @@ def check_objects_are_listed_as_folders_and_files(s3: S3Server) -> None:
     store.write(HERE / "deep" / "er", b"123")
     store.write(parse_location("s3://runs/ab"), b"a neighbour")
     assert (store.folders(HERE), store.files(HERE), store.exists(HERE)) == (["deep"], {"one": 2}, True)
-    assert store.contents(HERE)[0] == 5
+    assert store.total_size_and_mtime(HERE)[0] == 5
     assert [store.remove(HERE / "one"), store.remove(HERE / "one")] == [True, False]
     store.remove_all(HERE)
     assert s3.keys() == ["ab"]

@@ -29,17 +29,17 @@ def row(rank: int, age: float, *flags: RowFlag, **more: Any) -> RankRow:
         "batch": BATCH,
         "phase_age_s": 60.0,
         "step_s": 0.05,
-        "coll_seq": 16,
+        "collectives_entered": 16,
         "coll_age_s": age,
         "coll_op": "all_reduce",
-        "cpu": 0.01,
+        "cpu_cores_used": 0.01,
         "state": "S",
     }
-    return RankRow(rank=rank, age_s=age, flags=reduce(or_, flags, USUAL), **(known | more))
+    return RankRow(rank=rank, progress_age_s=age, flags=reduce(or_, flags, USUAL), **(known | more))
 
 
 def inside(rank: int, age: float, **more: Any) -> RankRow:
-    return row(rank, age, F.IN_COLLECTIVE, **({"coll_seq": 17} | more))
+    return row(rank, age, F.IN_COLLECTIVE, **({"collectives_entered": 17} | more))
 
 
 class Watch:
@@ -50,7 +50,7 @@ class Watch:
         self.now = 1000.0
         if warm:
             for step in (1, 2, 8, 28, 41):
-                assert self.look([row(r, 0.01, step=step, cpu=0.9) for r in range(ranks)]) == []
+                assert self.look([row(r, 0.01, step=step, cpu_cores_used=0.9) for r in range(ranks)]) == []
 
     def look(
         self, rows: Sequence[RankRow], after: float = 0.25, *, stale: float = 0.0, nodes: str = "aaaaaaaa"
@@ -59,7 +59,7 @@ class Watch:
         ages = dict.fromkeys(range(len(nodes)), stale)
         names = dict(enumerate(nodes))
         own = {r.rank: "tokenize" for r in rows if r.phase is Phase.OWN}
-        return self.judge.look({r.rank: r for r in rows}, self.now, ages, names, 0, own)
+        return self.judge.check_ranks({r.rank: r for r in rows}, self.now, ages, names, 0, own)
 
     def named(self, rows: Sequence[RankRow], **more: Any) -> Suspected:
         [found] = self.look(rows, **more)

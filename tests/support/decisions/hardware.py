@@ -20,7 +20,7 @@ def error(node, message="bad sample", rank=2, **more):
 
 def all_report(play, doing):
     job = play.job
-    nodes = [job.nodes[name] for name in job.current.nodes if not job.nodes[name].silent]
+    nodes = [job.nodes[name] for name in job.latest_attempt.nodes if not job.nodes[name].silent]
     return play.given(*[heard(n.name, doing, job.attempt, hardware_problem=n.hardware_problem) for n in nodes])
 
 

@@ -23,8 +23,8 @@ def run(archive, tmp_path, monkeypatch):
 @pytest.fixture
 def ledger(run):
     """The ledger of the attempt after the last."""
-    return Ledger(run.node("golden-node"), json.loads(run.verdict.read_text())["attempt"] + 1, 0)
+    return Ledger(run.node("golden-node"), json.loads(run.verdict_file.read_text())["attempt"] + 1, 0)
 
 
 def first(ledger, event):
-    return next(entry for entry in ledger.earlier() if entry["event"] == event)
+    return next(entry for entry in ledger.read_earlier_attempts() if entry["event"] == event)

@@ -18,5 +18,5 @@ def checkpoint(output: Path, step: int, *, job: str | None = "toy-1") -> Path:
         with zipfile.ZipFile(folder / name, "w") as archive:
             archive.writestr("data.pkl", b"x")
     if job is not None:
-        seal.close(folder, job=job, attempt=1, step=step, world_size=1)
+        seal.seal_checkpoint(folder, job=job, attempt=1, step=step, world_size=1)
     return folder

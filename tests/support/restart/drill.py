@@ -27,7 +27,7 @@ class Rank:
 
     def __init__(self, folder: Path, *faults: tuple[str, int], attempt: int = 1) -> None:
         self.drill = Drill(str(folder), tuple(InjectedFault(n, kind, 0, step) for n, (kind, step) in enumerate(faults)))
-        for place in (self.drill.traces, self.drill.fired_dir):
+        for place in (self.drill.traces_dir, self.drill.fired_dir):
             place.mkdir(exist_ok=True)
         heartbeat = heartbeat_path(folder, attempt)
         create_heartbeat(heartbeat, 0, attempt, 0.0)
@@ -46,7 +46,7 @@ class Rank:
     def lines(self, attempt: int = 1) -> list[dict[str, Any]]:
         return [
             json.loads(line)
-            for line in self.drill.trace(attempt, 0).read_text().splitlines()
+            for line in self.drill.trace_file(attempt, 0).read_text().splitlines()
             if '"tensors"' not in line and '"before"' not in line
         ]
 

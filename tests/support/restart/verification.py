@@ -26,7 +26,7 @@ class Attempt:
 
     def __init__(self, rank):
         self.rank, self.events = rank, []
-        rank.notes = self
+        rank.event_writer = self
         self.path = Path("run/node-0/rank.events").absolute()  # a slow test writes its metrics beside this file
         torch.manual_seed(rank.attempt)
         self.model = torch.nn.Sequential(torch.nn.Linear(20, 20), torch.nn.Linear(20, 20))

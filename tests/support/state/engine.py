@@ -19,7 +19,7 @@ def risks(monkeypatch):
     monkeypatch.setattr(patches, "_process", [])
     yield found
     if (seeder := batch_seeding.get_seeder()) is not None:
-        seeder.off()
+        seeder.stop_seeding()
 
 
 def stored(state):

@@ -51,7 +51,7 @@ class Attempt:
         place = {"rank": rank, "world_size": world, "warn": self.warnings.append, "allow_changed": allowed}
         self.checkpoints = Checkpointer(folder / "saved", job="j", name="j", attempt=number, seed=0, **place)
         self.checkpoints.track_frozen(self.state, 0, may_store=may_store)
-        self.frozen = self.checkpoints.frozen
+        self.frozen = self.checkpoints.frozen_tensors
         self.resumed = self.checkpoints.restore(self.state, "auto", {}).progress
         self.checkpoints.claim(self.resumed.step if self.resumed else 0)
         self.frozen.begin(restored=self.resumed is not None, from_scratch=from_scratch)
@@ -66,7 +66,7 @@ class Attempt:
 
     def save(self, step=1, stop_by=None):
         self.checkpoints.request(self.state, Progress(step), {}, plan=SavePlan(omit_frozen=True, stop_by=stop_by))
-        return self.checkpoints.settle()
+        return self.checkpoints.wait_for_result()
 
     def weights(self):
         return [parameter.tolist() for parameter in self.model.parameters()]

@@ -8,7 +8,7 @@ import pytest
 import torch
 from tests.state.threads import Wires
 
-from zrun.core.ipc.snapshots import label, pack_trailer, read_sealed
+from zrun.core.ipc.snapshots import pack_trailer, read_sealed, snapshot_file_name
 from zrun.state.components.progress import Progress
 from zrun.state.components.replicas import Replicas
 from zrun.state.components.verified_state import CapturedState
@@ -30,8 +30,8 @@ def shards(rank, world):
     rows = 12 // world
     return [
         Shard("sharded", (12, 2), (rank * rows, 0), ROWS[rank * rows :][:rows].clone(), Replication.EQUAL),
-        *(Shard.whole(f"replicated-{number}", ROWS + number) for number in range(3)),
-        Shard.whole("parity", torch.tensor([rank % 2 + 7.0])),
+        *(Shard.from_whole_tensor(f"replicated-{number}", ROWS + number) for number in range(3)),
+        Shard.from_whole_tensor("parity", torch.tensor([rank % 2 + 7.0])),
     ]
 
 
@@ -49,7 +49,7 @@ class Cluster:
 
     def paths(self, node, rank):
         (self.folder / str(node)).mkdir(exist_ok=True)
-        slots = [self.folder / str(node) / label(rank, kind) for kind in ("slot-a", "slot-b")]
+        slots = [self.folder / str(node) / snapshot_file_name(rank, kind) for kind in ("slot-a", "slot-b")]
         for slot in slots:
             slot.touch()
         return tuple(map(str, slots))
@@ -86,7 +86,7 @@ class Cluster:
             with SnapshotReader(found, rank, world) as source:
                 for shard in own:
                     shard.local.fill_(-1)
-                    source.fill(shard)
+                    source.read_into_shard(shard)
             return [shard.local.tolist() for shard in own], source.values["rank"]
 
         return Wires().run(world, act)

@@ -42,7 +42,9 @@ class Threads:
                 seed=3,
                 warn=folder.warned.append,
             )
-            made._consensus = made._saver.back = made._replicas.consensus = self.consensus(rank, len(self.values))
+            made._consensus = made._saver.background_consensus = made._replicas.consensus = self.consensus(
+                rank, len(self.values)
+            )
             made._newest._consensus = made._consensus
             try:
                 results[rank] = act(rank, made)

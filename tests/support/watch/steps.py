@@ -30,7 +30,7 @@ class Rank:
 
     @property
     def done(self) -> int:
-        return int(self.read().completed)
+        return int(self.read().completed_step)
 
 
 @pytest.fixture

@@ -105,9 +105,9 @@ def rings(make_stage: MakeStage) -> dict[int, list[CollectiveRecord]]:
     for rank in range(4):
         state = stage.heartbeat(rank).read()
         assert Flag.RECORDER in state.flags
-        assert state.coll_seq == state.coll_done
+        assert state.collectives_entered == state.collectives_finished
         assert not stage.notes("warning", rank)
-    return {rank: stage.heartbeat(rank).ring() for rank in range(4)}
+    return {rank: stage.heartbeat(rank).read_recent_collectives() for rank in range(4)}
 
 
 def test_every_way_is_seen_and_ranks_agree_group_by_group(rings: dict[int, list[CollectiveRecord]]) -> None:
@@ -159,10 +159,10 @@ def test_a_rank_that_waits_for_another_has_waited(make_stage: MakeStage) -> None
     stage = make_stage(2)
     stage.script(LATE)
     assert stage.launch("train.py").wait() == 0, stage.story()
-    waited = [stage.heartbeat(rank).read().account.seconds()["ranks"] for rank in range(2)]
+    waited = [stage.heartbeat(rank).read().time_account.seconds()["ranks"] for rank in range(2)]
     assert waited[0] > 1.0
     assert waited[1] < 0.8
-    assert stage.heartbeat(0).read().beat_at > 0
+    assert stage.heartbeat(0).read().watcher_ran_at > 0
 
 
 @pytest.mark.long
@@ -181,7 +181,7 @@ def test_compiled_collectives_are_seen_once_a_call_and_no_phantoms_of_the_compil
     stage = make_stage(2)
     stage.script(COMPILED)
     assert stage.launch("train.py").wait() == 0, stage.story()
-    seen = [(record.op, record.bytes) for record in stage.heartbeat(0).ring()]
+    seen = [(record.op, record.bytes) for record in stage.heartbeat(0).read_recent_collectives()]
     assert seen == [("all_reduce", 12)] * 6
 
 
@@ -189,4 +189,6 @@ def test_a_forked_child_writes_nothing_into_the_heartbeat(make_stage: MakeStage)
     stage = make_stage(1)
     stage.script(FORKED)
     assert stage.launch("train.py").wait() == 0, stage.story()
-    assert [(record.op, record.bytes) for record in stage.heartbeat(0).ring()] == [("all_reduce", 12)]
+    assert [(record.op, record.bytes) for record in stage.heartbeat(0).read_recent_collectives()] == [
+        ("all_reduce", 12)
+    ]

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from zrun.watch.errors.own_exit import is_chosen
-from zrun.watch.errors.report import chain, exit_code_of
+from zrun.watch.errors.report import exception_chain, exit_code_of
 
 
 def in_handler(status):
@@ -73,4 +73,4 @@ def gives_up_in_handler():
 def test_exits(script, has_stepped, expected):
     with pytest.raises((SystemExit, ZeroDivisionError)) as raised:
         script()
-    assert is_chosen(chain(raised.value), exit_code_of(raised.value), has_stepped=has_stepped) == expected
+    assert is_chosen(exception_chain(raised.value), exit_code_of(raised.value), has_stepped=has_stepped) == expected

@@ -36,7 +36,7 @@ def test_it_is_described_by_its_class():
 def test_it_does_not_hide_a_full_disk(tmp_path):
     file = tmp_path / "model.pt"
     error = caused_by(OSError(errno.ENOSPC, "No space left on device", str(file)))
-    assert failed_writes.examine(outages.with_causes(error)) == failed_writes.FailedWrite(file, is_full=True)
+    assert failed_writes.find_failed_write(outages.with_causes(error)) == failed_writes.FailedWrite(file, is_full=True)
 
 
 def test_it_does_not_hide_an_outage():

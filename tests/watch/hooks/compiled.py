@@ -46,7 +46,7 @@ class Model(torch.nn.Sequential):
 def steps():
     if "zrun.watch.rank.context" not in sys.modules:
         return 0
-    return sys.modules["zrun.watch.rank.context"].current_rank().heartbeat.completed()
+    return sys.modules["zrun.watch.rank.context"].current_rank().heartbeat.completed_step()
 
 
 def train(model, step):

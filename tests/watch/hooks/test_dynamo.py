@@ -22,7 +22,7 @@ def test_frames_graphs_and_breaks_are_those_of_plain_python_and_steps_are_still_
     assert stage.notes("warning") == []
     heartbeat = stage.heartbeat().read()
     assert Flag.RECORDER in heartbeat.flags
-    assert heartbeat.coll_seq >= 8
+    assert heartbeat.collectives_entered >= 8
 
 
 LISTENERS = """
@@ -38,7 +38,7 @@ for optimizer in (torch.optim.SGD([weight], lr=0.1), Descent([weight])):
     acquired.on_step(BEFORE_STEP, lambda _: seen.append(weight.item()))
     step = torch.compile(optimizer.step, backend="eager")
     step()
-    assert optimizer_steps.is_late(optimizer) == (seen != [before]) == isinstance(optimizer, Descent), seen
+    assert optimizer_steps.may_notify_after_update(optimizer) == (seen != [before]) == isinstance(optimizer, Descent), seen
     acquired.remove()
 
 acquired.on_step(BEFORE_STEP, lambda _: 1 / 0)

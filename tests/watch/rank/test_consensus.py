@@ -23,13 +23,13 @@ def test_every_exchange_gives_what_a_list_of_all_values_would(world):
         rank = ranks.rank
         assert json.dumps(ranks.gather(values[rank])) == json.dumps(values)
         assert ranks.gather_on_rank_zero(values[rank]) == ([None] * world if rank else values)
-        assert ranks.distinct(rank // 2 % 3) == [(0, 0), (1, 2), (2, 4)][: (world + 1) // 2]
+        assert ranks.gather_distinct(rank // 2 % 3) == [(0, 0), (1, 2), (2, 4)][: (world + 1) // 2]
         assert ranks.scatter([] if rank else values) == values[rank]
-        assert ranks.numbers(rank << 55) == [one << 55 for one in range(world)]
-        assert ranks.largest([rank, -rank, rank == 1]) == [world - 1, 0, world > 1]
+        assert ranks.gather_integers(rank << 55) == [one << 55 for one in range(world)]
+        assert ranks.all_reduce_max([rank, -rank, rank == 1]) == [world - 1, 0, world > 1]
         assert ranks.broadcast_from_rank_zero(rank + 7) == 7
-        assert ranks.problems(None) == {}
-        assert ranks.problems("odd" if rank % 2 else None) == dict.fromkeys(range(1, world, 2), "odd")
+        assert ranks.gather_errors(None) == {}
+        assert ranks.gather_errors("odd" if rank % 2 else None) == dict.fromkeys(range(1, world, 2), "odd")
 
     Wires().run(world, act)
 
@@ -45,7 +45,7 @@ def test_ranks_that_make_different_calls_get_an_error_and_no_value():
     wires = Wires()
     wires.between(0, 1).put(b"numbers 1:")
     with pytest.raises(RuntimeError, match="ranks 1 and 0 made different calls"):
-        wires.consensus(1, 2).largest([1])
+        wires.consensus(1, 2).all_reduce_max([1])
 
 
 def test_real_ranks_need_few_sockets_and_no_group_and_all_learn_of_a_failure(tmp_path):
@@ -79,9 +79,9 @@ def real_rank(rank, folder):
     await_files(folder, "*.counted", 7)
     if rank < 6:
         with pytest.raises(RuntimeError) as caught:
-            channels[0].numbers(0)
+            channels[0].gather_integers(0)
         with pytest.raises(RuntimeError, match="by peer"):
-            channels[1].numbers(0)
+            channels[1].gather_integers(0)
         (folder / f"{rank}.json").write_text(json.dumps(found | {"error": str(caught.value)}))
         await_files(folder, "*.json", 6)
     os._exit(0)
@@ -106,7 +106,7 @@ def leaving_rank(rank):
     if rank == 2:
         disconnect()
     with pytest.raises(RuntimeError, match="by peer"):
-        ranks.numbers(0)
+        ranks.gather_integers(0)
 
 
 if __name__ == "__main__":

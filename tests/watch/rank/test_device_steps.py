@@ -19,7 +19,7 @@ def test_an_error_of_the_tracker_disables_it_with_one_warning(monkeypatch):
     tracker = failing_tracker(monkeypatch, "injected", warnings := [])
     for step in (3, 4, 5):
         tracker.end_step(step)
-    assert (len(warnings), tracker.finished) == (1, 0)
+    assert (len(warnings), tracker.last_finished_step) == (1, 0)
 
 
 def test_a_device_error_is_raised_only_in_a_synchronized_step(monkeypatch):
@@ -27,4 +27,4 @@ def test_a_device_error_is_raised_only_in_a_synchronized_step(monkeypatch):
     tracker.end_step(1)
     with pytest.raises(RuntimeError, match="device-side assert"):
         tracker.end_step(3)
-    assert (warnings, tracker.finished) == ([], 0)
+    assert (warnings, tracker.last_finished_step) == ([], 0)

@@ -12,7 +12,7 @@ from zrun.watch.rank.marked_stream import MarkedStream
 
 def test_no_step_is_marked_in_a_file_that_the_script_put_in_place_of_its_output(tmp_path: Path) -> None:
     output, theirs = open_append(tmp_path / "out"), open_append(tmp_path / "theirs")
-    rank = RankContext(0, 1, 1, RankSettings(), spools={output: MarkedStream(output, identify_file(output))})
+    rank = RankContext(0, 1, 1, RankSettings(), output_streams={output: MarkedStream(output, identify_file(output))})
     rank.begin_step(1, None, 1.0)
     kept = os.dup(output)
     os.dup2(theirs, output)

@@ -17,12 +17,12 @@ from zrun.watch.rank.metrics import MetricRecorder
 @pytest.fixture
 def recorder(tmp_path):
     notes = RankEventWriter(tmp_path / "rank-1.notes")
-    yield MetricRecorder(RankContext(1, 2, 3, RankSettings(), heartbeat=Mock(), notes=notes))
+    yield MetricRecorder(RankContext(1, 2, 3, RankSettings(), heartbeat=Mock(), event_writer=notes))
     notes.close()
 
 
 def events(recorder, *keys, kind=None):
-    found = RankEventReader(recorder.rank.notes.path).read()
+    found = RankEventReader(recorder.rank.event_writer.path).read()
     return [tuple(event[key] for key in keys) for event in found if kind in (None, event["kind"])]
 
 

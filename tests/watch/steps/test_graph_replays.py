@@ -31,7 +31,7 @@ def world(monkeypatch):
     monkeypatch.setattr(torch.accelerator, "current_stream", Mock())
     feature = FEATURES["cuda-graphs"]
     optional = [hook.target for hook in feature.hooks if not hook.required]
-    rank = SimpleNamespace(warn=log.append, progressed=lambda: log.append("progress"))
+    rank = SimpleNamespace(warn=log.append, report_progress=lambda: log.append("progress"))
     graph_replays.install(Patches(feature, SimpleNamespace(cuda=SimpleNamespace(CUDAGraph=Graph)), optional), rank)
     steps = acquire("steps")
     steps.on_step(BEFORE_STEP, lambda _: log.append("before"))

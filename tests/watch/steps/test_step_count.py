@@ -156,11 +156,11 @@ def test_a_frameworks_step_wins_even_after_a_resume_and_optimizers_only_show_pro
     assert (rank.read().phase, rank.read().total_steps) == (Phase.FIRST_STEP, 30)
     rank.framework.on_step_begin(11)
     assert rank.read().step == 11
-    before = rank.read().progress
+    before = rank.read().progress_count
     one = sgd()
     for _ in range(4):
         one.step()  # four updates within one step of the framework
-    assert (rank.done, rank.read().progress - before) == (0, 4)
+    assert (rank.done, rank.read().progress_count - before) == (0, 4)
     rank.framework.on_step_end(11)
     assert (rank.done, rank.read().phase) == (11, Phase.STEP)
     rank.framework.on_train_end()

@@ -51,7 +51,7 @@ class Loop:
 
 class Recording(Saver):
     def __init__(self, loop, name, *, first=False, postpones=(), fails=False):
-        self.guard = Guard.calling(lambda _: loop.training.remove_saver(self))
+        self.guard = Guard.with_error_handler(lambda _: loop.training.remove_saver(self))
         self._loop = loop
         self._name = name
         self._postpones = postpones
@@ -164,7 +164,7 @@ def test_a_delay_ends_before_a_step_that_would_last_beyond_half_of_the_stops_tim
     now = [time.time()]
     monkeypatch.setattr(time, "time", lambda: now[0])
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    monkeypatch.setattr(loop.training.stops, "_clock", time.time)
+    monkeypatch.setattr(loop.training.stop_handler, "_clock", time.time)
     Delaying(loop, saves=(1,), until=99)
     loop.ask(StopKind.STOP, 1)
 
@@ -190,7 +190,7 @@ def test_a_stop_is_left_to_the_agent_outside_the_loop_or_without_a_save_in_time(
     Delaying(loop, saves=(1 if is_saved else 9,), until=99)
     loop.ask(StopKind.STOP, 1)
     loop.run(1)
-    later = loop.training.stops.delay_limit() + (1 if is_late else -1)
+    later = loop.training.stop_handler.delay_limit() + (1 if is_late else -1)
     monkeypatch.setattr(time, "time", lambda: later)
     loop.training.give_up_stop_if_late(in_loop=in_loop)
     assert loop.stops_at_step is stops_at_step
@@ -211,7 +211,7 @@ def test_a_rank_whose_only_saver_fails_trains_on_and_no_longer_claims_to_stop_at
     assert loop.stops_at_step
     loop.ask(StopKind.STOP, 1)
     loop.run(1, 2)
-    assert (loop.log, loop.stops_at_step, loop.agent.read().completed) == ([], False, 2)
+    assert (loop.log, loop.stops_at_step, loop.agent.read().completed_step) == ([], False, 2)
 
 
 def test_a_request_that_a_callback_has_seen_early_is_still_served_at_the_safe_point(loop):

@@ -37,7 +37,7 @@ class Rank:
         self.heartbeat.complete_step(1, 0.0)
         for listener in self.context.step_listeners:
             listener(1)
-        return self._reader.read().account.seconds()
+        return self._reader.read().time_account.seconds()
 
 
 @pytest.fixture

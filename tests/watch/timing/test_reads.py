@@ -33,7 +33,7 @@ class Script:
         return index
 
     def ends_step(self):
-        self.rank.heartbeat.complete_step(self.rank.heartbeat.completed() + 1, 0.0)
+        self.rank.heartbeat.complete_step(self.rank.heartbeat.completed_step() + 1, 0.0)
         return self._reader.read()
 
 
@@ -51,7 +51,7 @@ def test_the_loader_that_costs_most_is_named_with_the_scripts_line(script):
     list(DataLoader(script))
     next(iter(DataLoader(script)))
     state = script.ends_step()
-    assert state.account.seconds()["data"] == 3
+    assert state.time_account.seconds()["data"] == 3
     assert state.loader.where.endswith(f"test_reads.py:{line}")
 
 
@@ -62,8 +62,8 @@ def test_reads_in_an_evaluation_or_on_another_thread_are_no_wait_for_data(script
     thread = threading.Thread(target=list, args=[DataLoader(script)])
     thread.start()
     thread.join()
-    account = script.ends_step().account
-    assert (account.seconds()["eval"], account.seconds()["rest"], "data" in account.unseen()) == (2, 2, True)
+    account = script.ends_step().time_account
+    assert (account.seconds()["eval"], account.seconds()["rest"], "data" in account.unmeasured_waits()) == (2, 2, True)
 
 
 def test_a_loader_inside_a_dataset_counts_once_and_an_error_ends_the_read(script):
@@ -78,7 +78,7 @@ def test_a_loader_inside_a_dataset_counts_once_and_an_error_ends_the_read(script
     with pytest.raises(KeyError):
         list(DataLoader(Nested()))
     list(DataLoader(script))
-    assert script.ends_step().account.seconds()["data"] == 4
+    assert script.ends_step().time_account.seconds()["data"] == 4
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
@@ -90,4 +90,4 @@ def test_the_start_of_workers_is_a_wait_of_its_own(script):
 
     assert len(list(DataLoader(script, sampler=Sampler([0, 1]), num_workers=1))) == 2
     state = script.ends_step()
-    assert (state.account.share(Part.WORKERS), state.loader.workers) == (1, 1)
+    assert (state.time_account.share(Part.WORKERS), state.loader.workers) == (1, 1)

@@ -40,7 +40,7 @@ def add_run(runs, number, verdict, **spec):
     folder.spec_json.write_text(json.dumps({"run": ["train.py", "--lr", "3"], "once_per_node": False} | spec))
     os.utime(folder.spec_json, (number, number))
     if verdict:
-        folder.verdict.write_text(json.dumps(verdict))
+        folder.verdict_file.write_text(json.dumps(verdict))
 
 
 @pytest.mark.parametrize(

@@ -43,8 +43,10 @@ def test_the_invitation_names_no_class_that_another_python_may_lack(tmp_path, mo
 
     monkeypatch.setenv(env.INVITATION, str(tmp_path / "invitation"))
     monkeypatch.setattr(starts.script_children, "has_group_or_session", lambda _: False)
-    rank = RankContext(0, 1, 1, RankSettings(), notes=Mock(path=tmp_path / "notes"), stderr_spool=tmp_path / "err")
-    rank.heartbeat = Mock(completed=lambda: 0)
+    rank = RankContext(
+        0, 1, 1, RankSettings(), event_writer=Mock(path=tmp_path / "notes"), stderr_spool=tmp_path / "err"
+    )
+    rank.heartbeat = Mock(completed_step=lambda: 0)
     starts._Spawner(rank).invite()
     with (tmp_path / "invitation").open("rb") as file:
         Reader(file).load()

@@ -10,7 +10,7 @@ from zrun.watch.rank.context import RankContext
 
 
 def test_a_session_suspends_the_time_limits_with_a_warning(tmp_path, monkeypatch, capsys):
-    rank = RankContext(rank=0, world_size=1, attempt=1, settings=RankSettings(), spawned=True)
+    rank = RankContext(rank=0, world_size=1, attempt=1, settings=RankSettings(), is_spawned_worker=True)
     create_heartbeat(tmp_path / "heartbeat", 0, 1, 0.0)
     rank.heartbeat = HeartbeatWriter(tmp_path / "heartbeat")
     monkeypatch.setattr(hooks, "_installed", [MagicMock(rank=rank)])

@@ -191,5 +191,5 @@ def test_torch_is_preloaded_instrumented_and_seeded_as_in_the_first_attempt(stag
     assert (cold[0], warm[0]) == (False, True)
     assert cold[1][:2] == [[], 2]
     assert warm[1] == cold[1]
-    assert stage.heartbeat().read().completed >= 2
+    assert stage.heartbeat().read().completed_step >= 2
     assert stage.notes("warning") == []

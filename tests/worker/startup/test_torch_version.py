@@ -42,7 +42,9 @@ def test_a_newer_minor_version_is_named_at_a_resume_and_other_untested_ones_at_t
     monkeypatch.setattr(patches, "_process", [])
     patches.configure((), (said := []).append)
     for _ in range(2):
-        warn_if_untested(Mock(rank=rank, attempt=attempt, child=False), library, ModuleType("package.trainer"))
+        warn_if_untested(
+            Mock(rank=rank, attempt=attempt, is_forked_child=False), library, ModuleType("package.trainer")
+        )
     assert [text.partition(" is outside")[0] for text in said] == [f"{library} {version}"] * warnings
 
 

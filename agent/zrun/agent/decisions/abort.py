@@ -19,15 +19,17 @@ def drive_abort(state: NodeState, ending: Ending | None) -> None:
     record = state.record
     # `keep` marks a kill after a fault, which another attempt may follow.
     after_fault = ending is not None and ending.how == End.KILL and ending.keep
-    if after_fault and record.abort_until is None and not record.killing and _has_communicators(state):
+    if after_fault and record.abort_until is None and not record.is_kill_pending and _has_communicators(state):
         record.abort_until = state.now + ABORT_S
-        state.out.append(AbortCommunicators([worker.rank for worker in record.living], "the attempt has failed"))
+        state.pending_actions.append(
+            AbortCommunicators([worker.rank for worker in record.living_workers], "the attempt has failed")
+        )
 
 
 def abort_deadline(state: NodeState) -> float | None:
     """When the ranks are killed regardless; None if no abort is awaited."""
     until = state.record.abort_until
-    awaited = until is not None and state.now < until and not state.record.killing and _has_communicators(state)
+    awaited = until is not None and state.now < until and not state.record.is_kill_pending and _has_communicators(state)
     return until if awaited else None
 
 

@@ -54,7 +54,7 @@ class StartTorchrun:
     """Prepare the attempt and start standbys or torchrun. Answered by RankSeen, TorchrunExited or LaunchRefused."""
 
     plan: LaunchPlan
-    launch: int
+    launch_number: int
     """Counts this attempt's launches from 1. A launch is repeated if its port is in use."""
     why: str
 
@@ -66,7 +66,7 @@ class WriteControlBlocks:
     A rank that reaches that step waits up to `within_s` for the proposal to be confirmed.
     """
 
-    ask: StopProposal
+    stop_proposal: StopProposal
     within_s: float
     why: str
 

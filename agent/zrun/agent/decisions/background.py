@@ -26,7 +26,7 @@ def drive_standbys(state: NodeState) -> None:
     record = state.record
     if state.host_memory.standbys_given_up and (state.standbys_requested or state.spare_requested):
         forget(state)
-        state.out.append(DropStandbys("training needs their memory"))
+        state.pending_actions.append(DropStandbys("training needs their memory"))
 
     if state.doing != Doing.RUNNING:
         return
@@ -37,12 +37,12 @@ def drive_standbys(state: NodeState) -> None:
 
     workers = record.ranks.values()
     stepping = all(
-        worker.alive and worker.heartbeat is not None and worker.heartbeat.completed > 0 for worker in workers
+        worker.alive and worker.heartbeat is not None and worker.heartbeat.completed_step > 0 for worker in workers
     )
     if stepping or state.now >= record.running_since + UNSEEN_S:
         state.standbys_requested = True
         state.standby_tries += 1
-        state.out.append(PrepareStandbys("training has started"))
+        state.pending_actions.append(PrepareStandbys("training has started"))
 
 
 def drive_hurry(state: NodeState, ending: Ending | None) -> None:
@@ -51,7 +51,7 @@ def drive_hurry(state: NodeState, ending: Ending | None) -> None:
     is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
     if is_after_fault and state.standbys_requested and not state.standbys_hurried:
         state.standbys_hurried = True
-        state.out.append(HurryStandbys("the attempt has failed"))
+        state.pending_actions.append(HurryStandbys("the attempt has failed"))
 
 
 def drive_spare(state: NodeState, order: JobOrder) -> None:
@@ -59,7 +59,7 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
     if order.spare is None or state.setup or not state.standby_bytes:
         if state.spare_requested:
             forget(state)
-            state.out.append(DropStandbys("this node is no longer a spare"))
+            state.pending_actions.append(DropStandbys("this node is no longer a spare"))
         return
     if state.spare_requested or state.shim_requested or not _may_try(state):
         return
@@ -67,11 +67,11 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
     state.standby_tries += 1
     if state.shim_ready:
         state.spare_requested = True
-        state.out.append(PrepareSpare(order.spare, "this node is a spare"))
+        state.pending_actions.append(PrepareSpare(order.spare, "this node is a spare"))
     else:
         # The shim starts the standbys, so they are requested on a later call, once it is ready.
         state.shim_requested = True
-        state.out.append(EnsureShim("a spare node needs standbys"))
+        state.pending_actions.append(EnsureShim("a spare node needs standbys"))
 
 
 def _may_try(state: NodeState) -> bool:
@@ -94,7 +94,7 @@ def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost
         case e.StandbyLost(rank, faulty_package):
             forget(state)
             why = f"the standby of rank {rank} was lost"
-            state.out.append(
+            state.pending_actions.append(
                 DropStandbys(f"{why}: {faulty_package} starts threads or opens a GPU" if faulty_package else why)
             )
 
@@ -105,7 +105,7 @@ def _disable_standbys(state: NodeState, size: int) -> None:
         state.standby_bytes = 0
         state.spare_requested = False
         state.record.warn(f"{why}; standbys are disabled and restarts will use torchrun")
-        state.out.append(DropStandbys(why))
+        state.pending_actions.append(DropStandbys(why))
 
 
 def reset_after_launch(state: NodeState) -> None:

@@ -1,7 +1,7 @@
 """The events that the node state machine handles. The current time is passed separately.
 
 Every `unix` is the Unix time of the event. After a cleanup, `removed` describes the leaked resources that the shim has
-deleted, and `left` the processes and resources that it could not get rid of.
+deleted, and `left_behind` the processes and resources that it could not get rid of.
 """
 
 from dataclasses import dataclass, field
@@ -25,7 +25,7 @@ class OrderReceived:
 class ShimReady:
     """A shim holds the node's lock and has cleaned up after any previous agent."""
 
-    left: list[str]
+    left_behind: list[str]
     removed: list[str] = field(default_factory=list)
 
 
@@ -47,7 +47,7 @@ class ShimLost:
 class AgentStalled:
     """The agent was unresponsive for so long that the shim began killing the workers at time `unix`."""
 
-    stood_s: float
+    stalled_s: float
     """How long the agent was unresponsive."""
     unix: float
 
@@ -134,7 +134,7 @@ class RankExited:
     unix: float
     last_lines: list[str]
     oom: bool = False
-    after: PostMortem = NOTHING_FOUND
+    post_mortem: PostMortem = NOTHING_FOUND
     """What the agent found just after the exit, such as full disks or the stack of a crash."""
 
 
@@ -226,33 +226,33 @@ class Signalled:
 
 @dataclass(frozen=True, slots=True)
 class CollectEnded:
-    """The available diagnostics were written. `places` maps each rank to its line in the user's code."""
+    """The available diagnostics were written. `user_lines` maps each rank to its line in the user's code."""
 
     incident: int
-    places: dict[int, str] = field(default_factory=dict)
-    saving: frozenset[int] = frozenset()
+    user_lines: dict[int, str] = field(default_factory=dict)
+    saving_ranks: frozenset[int] = frozenset()
     """The ranks that have a thread in the middle of a save."""
-    loader_places: dict[int, str] = field(default_factory=dict)
+    loader_lines: dict[int, str] = field(default_factory=dict)
     """The line of a busy worker, for each rank that waits for its loader."""
     calls: dict[int, str] = field(default_factory=dict)
-    """The library function below each of `places`."""
-    working: frozenset[int] = frozenset()
+    """The library function below each of `user_lines`."""
+    working_ranks: frozenset[int] = frozenset()
     """The ranks that computed, moved data or printed just before their stacks were taken."""
 
 
 @dataclass(frozen=True, slots=True)
 class CleanupFinished:
-    """The job's processes and leftover resources are gone from this node, except for those in `left`."""
+    """The job's processes and leftover resources are gone from this node, except for those in `left_behind`."""
 
-    left: list[str]
+    left_behind: list[str]
     removed: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class StuckProcessExited:
-    """An unkillable process has finally exited. `left` lists what remains."""
+    """An unkillable process has finally exited. `left_behind` lists what remains."""
 
-    left: list[str]
+    left_behind: list[str]
     removed: list[str] = field(default_factory=list)
 
 

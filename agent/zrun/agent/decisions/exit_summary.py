@@ -13,16 +13,16 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 def drive_last_lines(state: NodeState) -> None:
     """Emit one summary per exited rank, as soon as it is known."""
     why = state.record.ending.why if state.record.ending is not None else ""
-    # The `accountable` processes are the node's ranks, or the script's own workers if their group has failed.
-    for worker in state.record.accountable.values():
+    # The `accountable_workers` processes are the node's ranks, or the script's own workers if their group has failed.
+    for worker in state.record.accountable_workers.values():
         if worker.summary_written or worker.alive:
             continue
         failure = failure_of(worker, state.node, job_failing=True, why=why)
-        # The attempt is `swept` once its ranks have exited, and the node has cleaned up after them.
-        text = last_line(worker, failure, why, over=state.record.swept)
+        # The attempt is `is_cleanup_done` once its ranks have exited, and the node has cleaned up after them.
+        text = last_line(worker, failure, why, over=state.record.is_cleanup_done)
         if text:
             worker.summary_written = True
-            state.out.append(AppendRankLog(worker.rank, text))
+            state.pending_actions.append(AppendRankLog(worker.rank, text))
 
 
 def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: bool) -> str:
@@ -32,7 +32,7 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
     have exited.
     """
     because = f": {why}" if why else ""
-    if worker.lingered and ended_by_us(worker):
+    if worker.died_after_success and ended_by_us(worker):
         return "ended by zrun: the script finished but the process did not exit"
     if failure is None:
         return ""

@@ -22,14 +22,16 @@ def drive_snapshot(state: NodeState, ending: Ending | None) -> None:
     record = state.record
     # `keep` marks an ending after a fault, which another attempt may follow.
     failed = state.doing == Doing.FAILED or (ending is not None and ending.keep and state.doing == Doing.RUNNING)
-    if not failed or record.snapshot_until is not None or record.killing:
+    if not failed or record.snapshot_until is not None or record.is_kill_pending:
         return
 
-    snapshot_workers = [worker for worker in record.living if worker.can_snapshot]
+    snapshot_workers = [worker for worker in record.living_workers if worker.can_snapshot]
     record.snapshot_until = state.now + TIMEOUT_S if snapshot_workers else state.now
     if snapshot_workers:
-        record.ask = StopProposal(StopKind.HOLD, record.next_sequence(), 0)
-        state.out.append(WriteControlBlocks(record.ask, TIMEOUT_S, "the attempt failed; finish a snapshot in progress"))
+        record.stop_proposal = StopProposal(StopKind.HOLD, record.next_sequence(), 0)
+        state.pending_actions.append(
+            WriteControlBlocks(record.stop_proposal, TIMEOUT_S, "the attempt failed; finish a snapshot in progress")
+        )
 
 
 def is_pending(state: NodeState) -> bool:
@@ -41,9 +43,9 @@ def is_pending(state: NodeState) -> bool:
 def snapshot_deadline(state: NodeState) -> float | None:
     """Return the deadline for pending snapshots, or None if none is pending."""
     record = state.record
-    # An agent that must exit (`leave`) or is partitioned (`cut_off`) kills its ranks without waiting.
-    if record.snapshot_until is None or record.killing or state.leave or record.cut_off:
+    # An agent that must exit (`exit_reason`) or is partitioned (`partition_reason`) kills its ranks without waiting.
+    if record.snapshot_until is None or record.is_kill_pending or state.exit_reason or record.partition_reason:
         return None
-    if any(worker.may_be_copying and worker.is_responsive(state.now) for worker in record.living):
+    if any(worker.may_be_copying and worker.is_responsive(state.now) for worker in record.living_workers):
         return record.snapshot_until
     return None

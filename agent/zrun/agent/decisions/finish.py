@@ -19,23 +19,23 @@ LEAVING_S: Final = 0.3
 def drive_phase(state: NodeState) -> None:
     """Move to FAILED if a rank has failed, or to RUNNING once all have started."""
     for worker, at in unwind_deadlines(state):
-        # The rank's cleanup code may be blocked, so stop waiting for its final report. Its `candidate`, the exception
+        # The rank's cleanup code may be blocked, so stop waiting for its final report. Its `in_flight_error`, the exception
         # in flight, takes the place of that report, and makes the rank count as failed.
         if state.now >= at:
-            worker.error_report = worker.candidate
+            worker.error_report = worker.in_flight_error
 
-    # An exit with code 0 is a failure, marked as `worker.early`, if other ranks still needed that rank. One sign of
+    # An exit with code 0 is a failure, marked as `worker.exited_early`, if other ranks still needed that rank. One sign of
     # that is that another rank has failed since.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED):
         mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
         return
-    if state.observing:  # the job runs under `--observe`
+    if state.is_observe_only:  # the job runs under `--observe`
         _warn_of_exceptions(state)
 
     # The other sign is that the remaining ranks are still running at a deadline.
     for worker, at in early_exit_deadlines(state):
-        worker.early = state.now >= at
+        worker.exited_early = state.now >= at
 
     # `failing=False` asks for definite failures only, without the exceptions that a script may still catch.
     if state.failures(failing=False):
@@ -47,20 +47,22 @@ def drive_phase(state: NodeState) -> None:
 
 def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
-    if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.killing:
+    if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.is_kill_pending:
         return []
-    # `leaving_at` is when the exception became certain to be uncaught.
-    # `fresh_candidate` returns that exception, unless the rank has made progress since.
+    # `known_uncaught_at` is when the exception became certain to be uncaught.
+    # `current_in_flight_error` returns that exception, unless the rank has made progress since.
     return [
-        (worker, worker.leaving_at + LEAVING_S)
-        for worker in state.record.living
-        if worker.error_report is None and worker.leaving_at is not None and worker.fresh_candidate() is not None
+        (worker, worker.known_uncaught_at + LEAVING_S)
+        for worker in state.record.living_workers
+        if worker.error_report is None
+        and worker.known_uncaught_at is not None
+        and worker.current_in_flight_error() is not None
     ]
 
 
 def _warn_of_exceptions(state: NodeState) -> None:
     """Name the ranks that have raised but are still alive. An observed job fails only once they exit."""
-    for worker in state.record.living:
+    for worker in state.record.living_workers:
         report = worker.error_report
         if report and report.get("exception"):
             error = f"rank {worker.rank} raised {report['exception']} at {report.get('where') or 'an unknown line'}"
@@ -72,10 +74,10 @@ def drive_end_of_ranks(state: NodeState) -> None:
     record = state.record
     drive_lingering(state)  # ends idle processes that outlive their scripts
 
-    # `swept` is set once the kill and the cleanup have finished.
-    if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.swept:
+    # `is_cleanup_done` is set once the kill and the cleanup have finished.
+    if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.is_cleanup_done:
         state.kill("all ranks have ended")
-    if state.doing in ACTIVE_STATES and record.all_ended and record.swept:
+    if state.doing in ACTIVE_STATES and record.all_ended and record.is_cleanup_done:
         state.transition(Doing.FINISHED)
 
 

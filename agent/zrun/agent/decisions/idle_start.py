@@ -34,7 +34,7 @@ class StartingRank(NamedTuple):
 def is_before_steps(heartbeat: HeartbeatState) -> bool:
     """Whether a rank runs its script and has completed no step. One that has left its work to others is idle anyway."""
     is_watched = not heartbeat.flags & (Flag.REPLACED | Flag.UNWATCHED | Flag.FINISHED | Flag.ERROR_REPORT)
-    is_starting = heartbeat.phase in {Phase.SETUP, Phase.STEP} and not heartbeat.completed
+    is_starting = heartbeat.phase in {Phase.SETUP, Phase.STEP} and not heartbeat.completed_step
     return is_watched and (is_starting or heartbeat.phase is Phase.FIRST_STEP)
 
 
@@ -42,7 +42,7 @@ class IdleStart:
     """Follows one attempt on one node.
 
     `look` counts how long no rank has worked or progressed, apart from those that wait for their peers, which may spin
-    on a GPU. After IDLE_S it asks once for the idle ranks' stacks, and `name` turns their lines into the finding. Any
+    on a GPU. After IDLE_S it asks once for the idle ranks' stacks, and `create_finding` turns their lines into the finding. Any
     work or progress withdraws that, and starts the count over.
     """
 
@@ -68,7 +68,7 @@ class IdleStart:
         self._asked = True
         return [starter.rank for starter in unblocked]
 
-    def name(self, lines: Mapping[int, str]) -> None:
+    def create_finding(self, lines: Mapping[int, str]) -> None:
         """Create the finding from the idle ranks' source lines, unless the ranks have moved since `look` asked."""
         if not self._asked or not lines:
             return

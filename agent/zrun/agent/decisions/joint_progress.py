@@ -31,8 +31,8 @@ class JointProgress:
                 continue
             if worker.rank in self._pending:
                 sequence, entered_at = self._pending[worker.rank]
-                if heartbeat.coll_done >= sequence:
+                if heartbeat.collectives_finished >= sequence:
                     del self._pending[worker.rank]
                     self.at = max(self.at, entered_at)
             if heartbeat.coll_group in worker.whole_groups and heartbeat.coll_op not in POINT_TO_POINT:
-                self._pending.setdefault(worker.rank, (heartbeat.coll_seq, heartbeat.coll_entered_at))
+                self._pending.setdefault(worker.rank, (heartbeat.collectives_entered, heartbeat.coll_entered_at))

@@ -75,12 +75,12 @@ class Reading:
 class Limits:
     """What each use may hold. Those in `given_up` hold more and must free it all, for the reason `why`."""
 
-    allowed: Mapping[Use, int] = field(default_factory=dict)
+    allowed_bytes: Mapping[Use, int] = field(default_factory=dict)
     given_up: tuple[Use, ...] = ()
     why: str = ""
-    negligible: int = 0
+    negligible_bytes: int = 0
     """Any use may hold this much."""
-    for_state: int = 0
+    max_save_bytes: int = 0
     """The largest save of the script, in bytes, that fits beside these limits.
 
     A rank knows the size of that save before the agent does. If it is larger, the rank lowers its own limits.

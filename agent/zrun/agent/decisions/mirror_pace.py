@@ -33,10 +33,10 @@ class MirrorPace:
     3. The link rests for as long as the copy took, so mirrors use it for at most half of the time.
 
     The next periodic snapshot waits for the end of the round. It does not wait for a mirror that has failed or is too
-    slow, and `missing` then gives the reason. All times are monotonic.
+    slow, and `missing_reason` then gives the reason. All times are monotonic.
 
     A *sync* looks for a new snapshot on the neighbour, at `sync_at`. It calls `copy_began` if there is one, and ends
-    with `synced`, `failed`, `was_too_slow` or `lacked_memory`. Meanwhile the agent's loop calls `observe`, and passes
+    with `record_sync`, `failed`, `was_too_slow` or `lacked_memory`. Meanwhile the agent's loop calls `observe`, and passes
     `wait_s` on to the ranks.
     """
 
@@ -69,7 +69,7 @@ class MirrorPace:
     def copy_began(self, now: float) -> None:
         self._copying_since = now
 
-    def synced(self, step: int | None, now: float) -> None:
+    def record_sync(self, step: int | None, now: float) -> None:
         """A sync has ended. `step` is None unless the neighbour's newest snapshot is now here for all its ranks."""
         self._end_sync(now, _SYNC_INTERVAL_S)
         self._failure = ""
@@ -87,9 +87,9 @@ class MirrorPace:
     def lacked_memory(self, now: float) -> None:
         self._end_sync(now, _MEMORY_RETRY_S)
         self._failure = "too little host memory"
-        self.freed()
+        self.record_mirrors_freed()
 
-    def freed(self) -> None:
+    def record_mirrors_freed(self) -> None:
         """The memory budget has taken back the mirrors."""
         self._mirrored_step = None
 
@@ -121,7 +121,7 @@ class MirrorPace:
         """The step of the mirror, or 0 unless this node's own ranks still hold a snapshot of that step."""
         return next((step for step in self._local_steps if step == self._mirrored_step), 0)
 
-    def missing(self, now: float) -> str:
+    def missing_reason(self, now: float) -> str:
         """Return why no snapshot that the job still holds has a mirror here, or ""."""
         if self._missing_since is None or now - self._missing_since < _REPORT_AFTER_S:
             return ""

@@ -38,7 +38,7 @@ class NodeMachine:
     """The state machine of one job, for one incarnation of the agent.
 
     Each event is handled in two passes. `_apply` records it in the NodeState. `_drive` then asks each topic's module
-    for what is due, whatever the event was. Both append their actions to `state.out`, which `handle` returns.
+    for what is due, whatever the event was. Both append their actions to `state.pending_actions`, which `handle` returns.
     """
 
     def __init__(self, job: str, node: str, limits: e.SpecChanged, *, has_gpus: bool = False) -> None:
@@ -50,12 +50,12 @@ class NodeMachine:
         """Apply an event and return the actions to execute. `now` is monotonic time, as in the heartbeats."""
         state = self.state
         state.now = max(state.now, now)
-        state.out = []
+        state.pending_actions = []
         self._apply(event)
         self._drive()
 
-        actions = state.out
-        state.out = []
+        actions = state.pending_actions
+        state.pending_actions = []
         return actions
 
     # First pass: record the event
@@ -71,7 +71,7 @@ class NodeMachine:
                 state.shim_ready = True
                 state.shim_requested = False
                 state.record_cleanup(left, removed)
-                if state.record.killing:  # the new shim has killed what its predecessor left
+                if state.record.is_kill_pending:  # the new shim has killed what its predecessor left
                     self._cleanup_finished()
             case e.ShimLost():
                 self._shim_lost(event)
@@ -140,13 +140,13 @@ class NodeMachine:
             case e.PreemptRequested():
                 state.term_seen = True
             case e.GracefulShutdown(within_s, why):
-                # A job's only node can save and stop `alone`. A stop of several nodes needs the coordinator.
+                # A job's only node can save and stop `ending_without_coordinator`. A stop of several nodes needs the coordinator.
                 if not state.has_peers:
-                    state.alone = Ending(End.SAVE, within_s, why, signalled=True)
+                    state.ending_without_coordinator = Ending(End.SAVE, within_s, why, signalled=True)
             case e.ImmediateShutdown(why):
-                state.leave = why
+                state.exit_reason = why
             case e.Partitioned(why, unix):
-                stop.cut_off(state, why, unix)
+                stop.fence_partitioned_node(state, why, unix)
             case e.NoticeRead(text):
                 state.record.record_notice(text)
 
@@ -155,7 +155,7 @@ class NodeMachine:
             case e.SnapshotPersisted(result):
                 snapshots.end_write(state, result)
             case e.OutlookChanged():  # the signs that this node may soon lose its allocation
-                state.outlook = event
+                state.allocation_outlook = event
             case e.TimeUp():
                 pass
             case _:
@@ -164,8 +164,8 @@ class NodeMachine:
     def _order_received(self, order: JobOrder) -> None:
         self.state.order = order
         if order.run is None:
-            # Only an attempt after `seen` is ever started, so a delayed order cannot start this one any more.
-            self.state.seen = max(self.state.seen, order.attempt)
+            # Only an attempt after `newest_attempt_seen` is ever started, so a delayed order cannot start this one any more.
+            self.state.newest_attempt_seen = max(self.state.newest_attempt_seen, order.attempt)
         elif order.run.attempt == self.state.record.attempt and order.run != self.state.record.plan:
             start.plan_changed(self.state, order.run)
 
@@ -178,7 +178,11 @@ class NodeMachine:
             if Flag.FINISHED in heartbeat.flags and worker.finished_at is None:
                 worker.finished_at = state.now
             # A SIGTERM that zrun has not sent is a preemption.
-            if Flag.TERM_SEEN in heartbeat.flags and worker.signalled_unix is None and record.termed_at is None:
+            if (
+                Flag.TERM_SEEN in heartbeat.flags
+                and worker.signalled_unix is None
+                and record.term_signal_sent_at is None
+            ):
                 state.term_seen = True
 
     def _mark_signalled(self, ranks: list[int], unix: float) -> None:
@@ -228,15 +232,15 @@ class NodeMachine:
 
         if ending.how == End.KILL:
             diagnostics.shorten_collection(state)
-        # An agent that must exit (`leave`) or is partitioned (`cut_off`) cannot afford any delay.
-        if state.leave or state.record.cut_off or not self._delays_ending(ending):
+        # An agent that must exit (`exit_reason`) or is partitioned (`partition_reason`) cannot afford any delay.
+        if state.exit_reason or state.record.partition_reason or not self._delays_ending(ending):
             stop.drive_ending(state, ending)
 
     def _delays_ending(self, ending: Ending) -> bool:
         """Whether the ranks must live on for diagnostics, a snapshot, the abort of communicators or their cleanup."""
         state = self.state
         return (
-            bool(state.collecting)
+            bool(state.collecting_incident)
             or fault_snapshot.is_pending(state)
             or abort.abort_deadline(state) is not None
             or last_writes.cleanup_deadline(state, ending) is not None
@@ -246,7 +250,7 @@ class NodeMachine:
         """Have an idle node follow its order, unless the agent must exit. Then advance any start."""
         state = self.state
         order = self.state.order
-        if state.doing == Doing.IDLE and order is not None and not state.leave:
+        if state.doing == Doing.IDLE and order is not None and not state.exit_reason:
             self._follow_order_while_idle(order)
         if state.doing in (Doing.SETUP, Doing.STARTING) and state.shim_ready:
             start.drive_start(state)
@@ -257,9 +261,9 @@ class NodeMachine:
             if not state.released:
                 state.released = True
                 snapshots.drive_disposal(state, order)
-                state.out.append(Release(order.why or "the job is over"))
+                state.pending_actions.append(Release(order.why or "the job is over"))
         elif order.run is not None:  # the node has a part in that attempt
-            if order.run.attempt > state.seen:
+            if order.run.attempt > state.newest_attempt_seen:
                 self._shim_deaths = 0
                 snapshots.cancel_write(state, f"attempt {order.run.attempt} begins")
                 start.begin(state, order.run)
@@ -276,16 +280,16 @@ class NodeMachine:
         record = self.state.record
         # A rank that has exited before the others, or is still unwinding an exception, counts as failed after a while.
         due = [at for _, at in (*premature.early_exit_deadlines(state), *finish.unwind_deadlines(state))]
-        if state.collecting:
+        if state.collecting_incident:
             due.append(state.collect_until)
-        elif record.ending is not None and not record.killing and state.doing == Doing.STOPPING:
+        elif record.ending is not None and not record.is_kill_pending and state.doing == Doing.STOPPING:
             # Before SIGTERM, the next deadline is the end of the stop's current stage. After SIGTERM, it is the kill.
-            due.append(record.ending_until if record.termed_at is None else record.kill_at)
+            due.append(record.ending_until if record.term_signal_sent_at is None else record.kill_at)
         if record.setup_until is not None and state.doing == Doing.SETUP:
             due.append(record.setup_until)
-        if record.lost_launch is not None:
+        if record.pending_launch_failure is not None:
             # A launch that could not reach the rendezvous store fails then, unless a new port arrives.
-            due.append(record.lost_until)
+            due.append(record.launch_failure_deadline)
 
         waits = (
             lingering.linger_at(state),  # for processes that outlive their script
@@ -299,7 +303,7 @@ class NodeMachine:
 
     # Cleanup, and failures of the shim or the agent
     #
-    # A *cleanup* is the shim's killing of all the job's processes. `record.killing` is set until it has finished.
+    # A *cleanup* is the shim's killing of all the job's processes. `record.is_kill_pending` is set until it has finished.
     # A new shim begins with a cleanup, so starting one also clears away what a dead shim or agent has left.
 
     def _request_cleanup(self, why: str) -> None:
@@ -307,16 +311,16 @@ class NodeMachine:
         state = self.state
         if state.doing == Doing.IDLE:
             state.transition(Doing.STOPPING)
-        state.record.killing = state.shim_requested = True
-        state.out.append(EnsureShim(why))
+        state.record.is_kill_pending = state.shim_requested = True
+        state.pending_actions.append(EnsureShim(why))
 
     def _cleanup_finished(self) -> None:
         """Record that the job's processes are gone. That completes a stop, or clears the way for a relaunch."""
         state = self.state
         record = self.state.record
-        record.killing = False
-        record.torchrun = False
-        record.swept = True  # the attempt has been cleaned up
+        record.is_kill_pending = False
+        record.is_torchrun_running = False
+        record.is_cleanup_done = True  # the attempt has been cleaned up
         snapshots.track_snapshots(state)
 
         for worker in (*record.workers.values(), *record.living_children):
@@ -336,7 +340,7 @@ class NodeMachine:
     def _shim_lost(self, event: e.ShimLost) -> None:
         """End the attempt and start another shim to clean up its processes."""
         state = self.state
-        orphans = [worker.rank for worker in state.record.living] if state.shim_ready else []
+        orphans = [worker.rank for worker in state.record.living_workers] if state.shim_ready else []
         state.shim_ready = state.shim_requested = False
         self._shim_deaths += 1
         background.forget(state)
@@ -352,7 +356,9 @@ class NodeMachine:
         if self._shim_deaths < MAX_SHIM_DEATHS:
             # The ranks are frozen and not killed yet, because the cleanup reads which shared memory they have mapped.
             if orphans:
-                state.out.append(SignalRanks(orphans, "STOP", "without a shim, their further output would be lost"))
+                state.pending_actions.append(
+                    SignalRanks(orphans, "STOP", "without a shim, their further output would be lost")
+                )
             self._request_cleanup("cleaning up after a shim that died")
         else:
             state.record_cleanup(["the shim keeps crashing, so the job's processes could not be cleaned up"], [])
@@ -361,7 +367,7 @@ class NodeMachine:
     def _blame_shim(self, event: e.ShimLost) -> None:
         """Record the shim's death as the attempt's failure, and the ranks' coming exits as its consequences."""
         state = self.state
-        self._mark_signalled([worker.rank for worker in state.record.living], event.unix)
+        self._mark_signalled([worker.rank for worker in state.record.living_workers], event.unix)
         cause = f" (keeper.log: {event.last_lines[-1]})" if event.last_lines else ""
         state.record.node_failure = Failure(
             rank=-1,  # the node itself
@@ -379,7 +385,7 @@ class NodeMachine:
         record = self.state.record
         self._mark_signalled([worker.rank for worker in record.workers.values() if worker.alive], unix)
         if state.doing in (Doing.SETUP, *ACTIVE_STATES):
-            record.torchrun = False
+            record.is_torchrun_running = False
             record.node_failure = Failure(
                 rank=-1,
                 node=state.node,
@@ -393,11 +399,11 @@ class NodeMachine:
         record = self.state.record
         # Either the shim or torchrun could not be started. Clear both flags that say that one was requested.
         state.shim_requested = False
-        record.torchrun = False
+        record.is_torchrun_running = False
         if state.doing == Doing.IDLE:  # a spare node only loses its standbys; no attempt has failed
-            state.out.append(LogSpareFailure(failure.message or "the shim cannot be started"))
+            state.pending_actions.append(LogSpareFailure(failure.message or "the shim cannot be started"))
         else:
             record.node_failure = failure
-        if record.killing and not state.shim_ready:  # without a shim, nothing can be killed
+        if record.is_kill_pending and not state.shim_ready:  # without a shim, nothing can be killed
             state.record_cleanup([failure.message or "the shim cannot be started"], [])
             self._cleanup_finished()

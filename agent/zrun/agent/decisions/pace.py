@@ -22,20 +22,20 @@ _LEASE_SHARE: Final = 0.25
 def is_steady(state: NodeState) -> bool:
     """Return whether every rank makes its usual progress, with no fault, stop or save under way."""
     record = state.record
-    if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting or record.saving:
+    if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting_incident or record.saving:
         return False
-    # `common` is set while the nodes negotiate a step at which to stop or save.
+    # `common_step_answer` is set while the nodes negotiate a step at which to stop or save.
     if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):
         return False
     return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.ranks.values())
 
 
 def _is_training(worker: WorkerRecord, now: float) -> bool:
-    """Whether the rank is healthy, has no exception in flight (`candidate`), and is not late with its next step."""
+    """Whether the rank is healthy, has no exception in flight (`in_flight_error`), and is not late with its next step."""
     heartbeat = worker.heartbeat
-    if heartbeat is None or not worker.alive or worker.candidate is not None or heartbeat.flags & _ENDING:
+    if heartbeat is None or not worker.alive or worker.in_flight_error is not None or heartbeat.flags & _ENDING:
         return False
-    return heartbeat.completed > 0 and now - heartbeat.progress_at <= heartbeat.step_s + STEADY_POLL_S
+    return heartbeat.completed_step > 0 and now - heartbeat.progress_at <= heartbeat.step_s + STEADY_POLL_S
 
 
 def has_ample_lease(quiet_s: float, lease_s: float) -> bool:

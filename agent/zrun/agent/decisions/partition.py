@@ -56,7 +56,7 @@ class Connectivity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    reading: Connectivity
+    connectivity: Connectivity
     why: str = ""
 
 
@@ -86,9 +86,9 @@ def report_interval_s(quiet_s: float, lease_s: float) -> float:
 class PartitionDetector:
     """Tracks one agent's contact with the coordinator and its peers. `now` is monotonic time.
 
-    The agent calls `tick` regularly, which advances `elapsed`, a clock that leaves out the agent's own stalls. `sent`
-    and `acked` record when the newest acknowledged report was sent, which is when the lease began. During an outage,
-    `answered` records the peers' replies, and `assess` draws the conclusion.
+    The agent calls `tick` regularly, which advances `elapsed`, a clock that leaves out the agent's own stalls. `record_report_sent`
+    and `record_ack` record when the newest acknowledged report was sent, which is when the lease began. During an outage,
+    `record_peer_reply` records the peers' replies, and `assess` draws the conclusion.
     """
 
     def __init__(self, now: float) -> None:
@@ -111,14 +111,14 @@ class PartitionDetector:
         self._monotonic_now = now
 
     @property
-    def quiet_s(self) -> float:
+    def since_contact_s(self) -> float:
         """Seconds since the last acknowledged report was sent, which is when the lease began."""
         return self.elapsed - self._contact_elapsed
 
-    def sent(self, serial: int) -> None:
+    def record_report_sent(self, serial: int) -> None:
         self._sent[serial] = (self.elapsed, self._monotonic_now)
 
-    def acked(self, serial: int) -> None:
+    def record_ack(self, serial: int) -> None:
         if serial not in self._sent:
             return
         sent_elapsed, sent_at = self._sent[serial]
@@ -130,10 +130,10 @@ class PartitionDetector:
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
         # The outage is over, and the peers' replies can go, only if this report is a recent one. When a link heals,
         # the oldest report is acknowledged first.
-        if self.quiet_s < CONCLUSIVE_FRACTION * self._lease_s:
+        if self.since_contact_s < CONCLUSIVE_FRACTION * self._lease_s:
             self._peers.clear()
 
-    def answered(self, job: str, peer: str, age_s: float, lease_s: float) -> None:
+    def record_peer_reply(self, job: str, peer: str, age_s: float, lease_s: float) -> None:
         """Record a peer's reply that its last contact with the coordinator was `age_s` ago."""
         self._lease_s = lease_s
         last_contact = self.elapsed - age_s
@@ -165,8 +165,8 @@ class PartitionDetector:
         `joint_at` is the monotonic time of the ranks' last collective with all `peers`, which renews the lease too.
         """
         coordinator_is_away = (
-            self.quiet_s >= CONCLUSIVE_FRACTION * lease_s
-            and self._assess_outage(job, peers, lease_s).reading is Connectivity.COORDINATOR_AWAY
+            self.since_contact_s >= CONCLUSIVE_FRACTION * lease_s
+            and self._assess_outage(job, peers, lease_s).connectivity is Connectivity.COORDINATOR_AWAY
         )
         if coordinator_is_away:
             return self._monotonic_now
@@ -179,12 +179,12 @@ class PartitionDetector:
 
         `joint_at` is the monotonic time of the last collective with all of them, which renews the lease.
         """
-        if self.quiet_s < DOUBT * lease_s:
+        if self.since_contact_s < DOUBT * lease_s:
             return Assessment(Connectivity.IN_TOUCH)
-        if self.quiet_s < DECIDE * lease_s:
+        if self.since_contact_s < DECIDE * lease_s:
             return Assessment(Connectivity.DOUBT)
         outage = self._assess_outage(job, peers, lease_s)
-        if outage.reading is Connectivity.CUT_OFF and peers and self._monotonic_now - joint_at < DECIDE * lease_s:
+        if outage.connectivity is Connectivity.CUT_OFF and peers and self._monotonic_now - joint_at < DECIDE * lease_s:
             return Assessment(Connectivity.TRAINING, f"{outage.why}; the ranks still complete collectives together")
         return outage
 
@@ -202,7 +202,7 @@ class PartitionDetector:
         That is so once the coordinator, one of the peers and the collectives have all been silent for LEAVING_S after
         `begin_leaving`.
         """
-        if min(self.elapsed - self._leaving_since, self.quiet_s, self._monotonic_now - joint_at) < LEAVING_S:
+        if min(self.elapsed - self._leaving_since, self.since_contact_s, self._monotonic_now - joint_at) < LEAVING_S:
             return ""
         for name in peers:
             peer = self._peers.get((job, name))
@@ -212,7 +212,7 @@ class PartitionDetector:
 
     def _assess_outage(self, job: str, peers: Sequence[str], lease_s: float) -> Assessment:
         """Return COORDINATOR_AWAY if every peer replies and shares the outage, and otherwise CUT_OFF."""
-        silence = f"the coordinator has not answered for {self.quiet_s:.1f} s"
+        silence = f"the coordinator has not answered for {self.since_contact_s:.1f} s"
         if not peers:
             return Assessment(Connectivity.CUT_OFF, f"{silence}, and this job may be moved (restart.fence: lease)")
 

@@ -51,24 +51,24 @@ class WorkerRecord:
     heartbeat: HeartbeatState | None = None
 
     # Exceptions. A rank reports one before it knows whether the script will catch it. So an exception is first the
-    # `candidate`, and then becomes either `caught` or the `error_report`.
-    candidate: RankEvent | None = None
+    # `in_flight_error`, and then becomes either `caught_error` or the `error_report`.
+    in_flight_error: RankEvent | None = None
     """An exception seen in flight; may still be handled by the script."""
-    leaving_at: float | None = None
+    known_uncaught_at: float | None = None
     """When the candidate was first reported as certain to be uncaught."""
-    catching: bool = False
+    is_in_except_clause: bool = False
     """Whether the candidate is in an except clause, from which the script may continue."""
     collectives_at_error: int | None = None
     """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
-    caught: RankEvent | None = None
+    caught_error: RankEvent | None = None
     """The report of an exception that was later handled."""
     error_report: RankEvent | None = None
     """The final report, of the error that has ended the script."""
     raised_at: float | None = None
     """When its final error report arrived."""
-    thread: RankEvent | None = None
+    thread_error: RankEvent | None = None
     """The exception that ended a background thread."""
-    synchronized: RankEvent | None = None
+    last_gpu_sync: RankEvent | None = None
     """The event that names the latest step in which the rank waited for its GPU, and that step's data."""
 
     # What the rank has set up
@@ -76,11 +76,11 @@ class WorkerRecord:
     """The numeric codes of the process groups that the rank is a member of."""
     whole_groups: set[int] = field(default_factory=set)
     """The codes of the groups that include every rank of the attempt."""
-    stages: set[int] = field(default_factory=set)
+    pipeline_stages: set[int] = field(default_factory=set)
     """The pipeline stages that it runs."""
     sharded_modules: dict[int, str] = field(default_factory=dict)
     """The names of its FSDP modules, by their numbers in the heartbeat."""
-    bound: list[int] = field(default_factory=list)
+    bound_socket_inodes: list[int] = field(default_factory=list)
     """The inodes of the newest sockets that its Python code has bound."""
     own_timeout: tuple[float, list[str]] | None = None
     """The shortest timeout that the script has given a process group, and the libraries that created the group."""
@@ -90,15 +90,15 @@ class WorkerRecord:
     """How long it took to restore the state."""
 
     # The end of its script, which comes before the exit of its process
-    over_unix: float | None = None
+    script_finished_unix: float | None = None
     """When its script ended with code 0; its process may take a while longer."""
     finished_at: float | None = None
     """When its heartbeat first showed that the script had ended with code 0."""
-    early: bool = False
+    exited_early: bool = False
     """Whether the rank exited with code 0 while others needed it."""
-    lingered: bool = False
+    died_after_success: bool = False
     """Whether the process was killed while idle, or crashed in teardown, after its script had succeeded."""
-    stopped_at: int | None = None
+    stopped_at_step: int | None = None
     """The step, not a time, at which it has obeyed a stop request."""
 
     # The exit of its process
@@ -111,9 +111,9 @@ class WorkerRecord:
     last_lines: list[str] = field(default_factory=list)
     oom: bool = False
     """Whether the kernel's OOM killer killed the rank."""
-    after: PostMortem = NOTHING_FOUND
+    post_mortem: PostMortem = NOTHING_FOUND
     """What the agent has found out just after the exit."""
-    notice: str = ""
+    eviction_notice: str = ""
     """The scheduler's eviction notice, if any."""
     signalled_unix: float | None = None
     """When zrun first sent a terminating signal. Anything later is a consequence."""
@@ -123,7 +123,7 @@ class WorkerRecord:
     """The line of user code in the latest stack, if one was taken."""
     loader_where: str | None = None
     """The line of a busy worker of the loader that the rank was then waiting for."""
-    call: str | None = None
+    library_call: str | None = None
     """The library function below `where`."""
     working: bool = False
     """Whether it was at work when that stack was taken."""
@@ -135,7 +135,7 @@ class WorkerRecord:
     """Whether the rank has memory for snapshots."""
     may_be_copying: bool = False
     """Whether a snapshot may be under way: the rank takes snapshots, and has not reported that it has stopped."""
-    measured: dict[str, Any] = field(default_factory=dict)
+    step_measurements: dict[str, Any] = field(default_factory=dict)
     """Measurements of the first steps; empty until reported."""
 
     # Its process and its heartbeat
@@ -150,7 +150,7 @@ class WorkerRecord:
 
     def is_responsive(self, now: float) -> bool:
         """Whether the watcher thread has run recently. If not, the rank cannot respond to requests."""
-        return self.alive and self.heartbeat is not None and self.heartbeat.beat_at >= now - STILL_S
+        return self.alive and self.heartbeat is not None and self.heartbeat.watcher_ran_at >= now - STILL_S
 
     @property
     def flags(self) -> Flag:
@@ -168,19 +168,23 @@ class WorkerRecord:
     @property
     def finished(self) -> bool:
         """Whether the script succeeded, even if its process then had to be killed."""
-        return self.lingered or (self.ended_at is not None and self.exit_code == 0 and not self.early)
+        return self.died_after_success or (self.ended_at is not None and self.exit_code == 0 and not self.exited_early)
 
     @property
     def left_unix(self) -> float | None:
         """When its script or its process ended with code 0, whichever came first. None if it runs or has failed."""
         if self.ended_at is not None and self.exit_code != 0:
             return None
-        return self.over_unix if self.ended_at is None else min(self.ended_unix, self.over_unix or self.ended_unix)
+        return (
+            self.script_finished_unix
+            if self.ended_at is None
+            else min(self.ended_unix, self.script_finished_unix or self.ended_unix)
+        )
 
     def record_heartbeat(self, heartbeat: HeartbeatState) -> None:
         self.heartbeat = heartbeat
-        if self.candidate is not None and self.collectives_at_error is None:
-            self.collectives_at_error = heartbeat.coll_done
+        if self.in_flight_error is not None and self.collectives_at_error is None:
+            self.collectives_at_error = heartbeat.collectives_finished
 
     # Its exceptions
 
@@ -192,18 +196,18 @@ class WorkerRecord:
                 self.raised_at = now
             return
         # An exception is identified by its time, `at`.
-        if self.candidate is None or self.candidate.get("at") != event.get("at"):
-            self.leaving_at = None
-            self.catching = False
+        if self.in_flight_error is None or self.in_flight_error.get("at") != event.get("at"):
+            self.known_uncaught_at = None
+            self.is_in_except_clause = False
             self.collectives_at_error = None
-        self.candidate = event
+        self.in_flight_error = event
 
-    def handled(self) -> None:
+    def mark_error_caught(self) -> None:
         """The exception in flight was caught."""
-        self.caught = self.candidate
-        self.candidate = None
-        self.leaving_at = None
-        self.catching = False
+        self.caught_error = self.in_flight_error
+        self.in_flight_error = None
+        self.known_uncaught_at = None
+        self.is_in_except_clause = False
 
     def if_current_step(self, event: RankEvent | None) -> RankEvent | None:
         """Return the event unless the rank has since begun a later step."""
@@ -215,19 +219,19 @@ class WorkerRecord:
             return None
         return event
 
-    def fresh_candidate(self) -> RankEvent | None:
+    def current_in_flight_error(self) -> RankEvent | None:
         """Return the exception in flight, unless the rank has since made progress, even inside its except clause."""
-        collectives_done = self.heartbeat.coll_done if self.heartbeat is not None else 0
-        if self.catching and self.collectives_at_error is not None:
+        collectives_done = self.heartbeat.collectives_finished if self.heartbeat is not None else 0
+        if self.is_in_except_clause and self.collectives_at_error is not None:
             collectives_since_error = collectives_done - self.collectives_at_error
             if collectives_since_error > _MAX_CLEANUP_COLLECTIVES:
                 return None
-        return self.if_current_step(self.candidate)
+        return self.if_current_step(self.in_flight_error)
 
     @property
     def fatal_error(self) -> RankEvent | None:
         """The report of the exception that is terminating the rank."""
-        return self.error_report or (None if self.catching else self.fresh_candidate())
+        return self.error_report or (None if self.is_in_except_clause else self.current_in_flight_error())
 
     # Its other events
 
@@ -267,4 +271,4 @@ def ended_by_us(worker: WorkerRecord) -> bool:
 def killed_in_handler(worker: WorkerRecord) -> bool:
     """Whether an external signal, unrelated to the exception being handled, killed the rank."""
     # SIGABRT is not external: a process sends it to itself, as when native code fails during the cleanup.
-    return worker.catching and not ended_by_us(worker) and worker.signal not in {None, "SIGABRT"}
+    return worker.is_in_except_clause and not ended_by_us(worker) and worker.signal not in {None, "SIGABRT"}

@@ -5,11 +5,11 @@ The snapshot outlives the ranks in the shim's memory, but not the job. To *persi
 
 1. `track_snapshots` notes its step when the ranks have gone, and `held_snapshot` reports that to the coordinator.
 2. The coordinator asks for a write, by raising the request number `order.persist`.
-3. `drive_persist` copies the number to `state.persist_taken`, and starts the writer.
-4. `end_write` puts the result in `state.persisted`, with the same number, for the next report.
+3. `drive_persist` copies the number to `state.last_persist_request`, and starts the writer.
+4. `end_write` puts the result in `state.persist_result`, with the same number, for the next report.
 
 A node that may lose its allocation does not wait for step 2. A new attempt cancels the write. Nothing is written once
-the agent must exit (`state.leave`) or the job is over (`state.released`).
+the agent must exit (`state.exit_reason`) or the job is over (`state.released`).
 
 Separately, `drive_disposal` deletes the checkpoints that a job no longer needs after its success.
 """
@@ -37,7 +37,7 @@ def track_snapshots(state: NodeState) -> None:
     size = 0
     for worker in state.record.workers.values():
         if worker.heartbeat is not None:
-            steps.append(worker.heartbeat.memory_step or 0)
+            steps.append(worker.heartbeat.snapshot_step or 0)
             size += worker.heartbeat.memory_bytes
     if max(steps) > (state.snapshot.step if state.snapshot else 0):
         state.snapshot = MemoryCopy(max(steps), size)
@@ -48,10 +48,10 @@ def drive_persist(state: NodeState) -> None:
     record = state.record
     if record.write_until is not None and state.now >= record.write_until:
         cancel_write(state, "the time for it ran out")
-    if state.leave or state.released or state.order is None:
+    if state.exit_reason or state.released or state.order is None:
         return
 
-    if state.order.persist > state.persist_taken:
+    if state.order.persist > state.last_persist_request:
         _take_request(state, state.order.persist)
     elif state.snapshot is not None and _is_write_untried(state) and (risk := _describe_risk(state)):
         # Allow time for twice the bytes: the node may also have to write the mirror that it holds for another node.
@@ -62,7 +62,7 @@ def drive_persist(state: NodeState) -> None:
 def _take_request(state: NodeState, request: int) -> None:
     """Act on a new request of the coordinator. If the writer is already running, its result will be the answer."""
     record = state.record
-    state.persist_taken = request
+    state.last_persist_request = request
     record.write_until = None  # from now on, the coordinator enforces the deadline
 
     # A result with a step means that an earlier write has already produced the checkpoint.
@@ -75,19 +75,21 @@ def _take_request(state: NodeState, request: int) -> None:
 def _is_write_untried(state: NodeState) -> bool:
     """Whether nothing has tried to put the state on disk. Ranks that have stopped at a common step have saved it."""
     record = state.record
-    return not record.is_writing and record.write_result is None and record.stopped_at is None
+    return not record.is_writing and record.write_result is None and record.stopped_at_step is None
 
 
 def _describe_risk(state: NodeState) -> str:
     """Return why the node cannot wait for the coordinator's order, or ""."""
-    if state.outlook.is_out_of_touch:
+    if state.allocation_outlook.is_out_of_touch:
         return "the coordinator does not answer"
 
     # A node that shuts down can wait only if the order will come soon. It will not if the node shuts down without a
-    # coordinator (`alone`). With several nodes, the coordinator may first wait a whole lease for one of the others,
+    # coordinator (`ending_without_coordinator`). With several nodes, the coordinator may first wait a whole lease for one of the others,
     # which is longer than a scheduler's notice.
     plan = state.record.plan
-    if state.outlook.is_leaving and (state.alone is not None or (plan is not None and plan.nnodes > 1)):
+    if state.allocation_outlook.is_leaving and (
+        state.ending_without_coordinator is not None or (plan is not None and plan.nnodes > 1)
+    ):
         return "the node is shutting down"
     return ""
 
@@ -96,7 +98,7 @@ def _start_write(state: NodeState, why: str) -> None:
     record = state.record
     if state.shim_ready and record.plan is not None:
         record.is_writing = True
-        state.out.append(PersistSnapshot(record.plan, why))
+        state.pending_actions.append(PersistSnapshot(record.plan, why))
     else:
         # The 0 is a placeholder for the request number, which `end_write` fills in.
         end_write(state, Persisted(0, error=f"the memory of {state.node} was lost"))
@@ -109,28 +111,28 @@ def end_write(state: NodeState, result: Persisted) -> None:
     record.write_until = None
     record.write_result = result
 
-    answered = state.persisted.request if state.persisted is not None else 0
-    if answered < state.persist_taken:
-        state.persisted = replace(result, request=state.persist_taken)
+    answered = state.persist_result.request if state.persist_result is not None else 0
+    if answered < state.last_persist_request:
+        state.persist_result = replace(result, request=state.last_persist_request)
 
 
 def cancel_write(state: NodeState, why: str) -> None:
     if state.record.is_writing:
-        state.out.append(CancelPersist(why))
+        state.pending_actions.append(CancelPersist(why))
         end_write(state, Persisted(0, error=why))
 
 
 def is_persisting(state: NodeState) -> bool:
     """Whether the writer is running, and the agent stays for it."""
-    return state.record.is_writing and not state.leave and not state.released
+    return state.record.is_writing and not state.exit_reason and not state.released
 
 
-def holds_requeue(state: NodeState) -> bool:
+def should_delay_requeue(state: NodeState) -> bool:
     """Whether Slurm's requeue of the job should wait, because this node has a snapshot that may yet be written.
 
     A requeue ends the allocation, and so loses the memory of all nodes.
     """
-    if state.leave or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
+    if state.exit_reason or state.released or state.doing is Doing.FINISHED or not has_snapshot(state):
         return False
     # While the node is not idle, its attempt has yet to end, and a write may follow.
     return state.doing is not Doing.IDLE or state.record.is_writing or _is_write_untried(state)
@@ -139,7 +141,7 @@ def holds_requeue(state: NodeState) -> bool:
 def has_snapshot(state: NodeState) -> bool:
     """Whether a local rank has taken a snapshot, in this attempt or an earlier one."""
     heartbeats = (worker.heartbeat for worker in state.record.workers.values())
-    return state.snapshot is not None or any(heartbeat and heartbeat.memory_step for heartbeat in heartbeats)
+    return state.snapshot is not None or any(heartbeat and heartbeat.snapshot_step for heartbeat in heartbeats)
 
 
 def is_snapshot_needed(state: NodeState) -> bool:
@@ -155,5 +157,5 @@ def forget_snapshots(state: NodeState) -> None:
 
 def drive_disposal(state: NodeState, order: JobOrder) -> None:
     """Delete the disposable checkpoints of a job that has succeeded. Called once, as the job is released."""
-    if order.succeeded and state.record.disposable:
-        state.out.append(DeleteCheckpoints(state.record.disposable))
+    if order.succeeded and state.record.disposable_steps:
+        state.pending_actions.append(DeleteCheckpoints(state.record.disposable_steps))

@@ -44,15 +44,15 @@ class SpawnedGroup:
     script_step: int
     """The script's own last step when the group began."""
     members: dict[int, WorkerRecord] = field(default_factory=dict)
-    left: set[int] = field(default_factory=set)
+    departed_ranks: set[int] = field(default_factory=set)
     """The ranks that have destroyed the group."""
 
     # Evidence of who has ended or paused a member
     signals: ScriptSignals = field(default_factory=ScriptSignals)
-    """What the script has sent. With any `signals.ending`, such as SIGTERM to a child, it is ending the group."""
+    """What the script has sent. With any `signals.ending_signals`, such as SIGTERM to a child, it is ending the group."""
     commands: ScriptCommands = field(default_factory=ScriptCommands)
     """When the script has run a subprocess, which may have been `pkill`."""
-    killed: set[int] = field(default_factory=set)
+    killed_ranks: set[int] = field(default_factory=set)
     """The ranks that have died of a signal that the script has not sent."""
     killed_during_command: set[int] = field(default_factory=set)
     """The ranks that a command of the script may have killed."""
@@ -76,9 +76,9 @@ class SpawnedGroup:
         return self.members.get(0) is self.script
 
     @property
-    def active(self) -> list[WorkerRecord]:
+    def active_members(self) -> list[WorkerRecord]:
         """The members that are still in the group."""
-        return [member for member in self.members.values() if member.alive and member.rank not in self.left]
+        return [member for member in self.members.values() if member.alive and member.rank not in self.departed_ranks]
 
     @property
     def has_trained(self) -> bool:
@@ -91,7 +91,7 @@ class SpawnedGroup:
             return None
         return max(child.ended_at or 0.0 for child in self.children)
 
-    def awaits(self, rendezvous: str, size: int, rank: int) -> bool:
+    def has_slot_for(self, rendezvous: str, size: int, rank: int) -> bool:
         """Whether a process that joins with these values fills a free place in this group."""
         is_same = (rendezvous, size) == (self.rendezvous, self.size)
         return is_same and rank not in self.members and self.ended_at is None
@@ -111,7 +111,7 @@ class SpawnedGroup:
         is_member = self.members.get(sender.rank) is sender
         match note.get("kind"):
             case RankEventKind.LEFT_GROUP if is_member:
-                self.left.add(sender.rank)
+                self.departed_ranks.add(sender.rank)
             case RankEventKind.COMMAND_STARTED if self.is_complete:
                 self.commands.record(note["at"])
                 self.commands.awaited_unix = note["at"] if note.get("waits") else None
@@ -119,13 +119,13 @@ class SpawnedGroup:
                 self.signals.record(note["name"], note["pid"], sender if is_member else None, self.children, now)
 
     def record_exit(self, child: WorkerRecord) -> None:
-        """Add a child that has died of a signal to `killed`, unless zrun or the script has probably caused that."""
+        """Add a child that has died of a signal to `killed_ranks`, unless zrun or the script has probably caused that."""
         if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
             return
         if self.signals.explain_death_by(child.signal):
             return
         if Flag.FINISHED not in child.flags:
-            self.killed.add(child.rank)
+            self.killed_ranks.add(child.rank)
         if child.signal in ENDING_SIGNALS and self.commands.may_run_at(child.ended_unix) and not child.oom:
             self.killed_during_command.add(child.rank)
 
@@ -137,8 +137,8 @@ class SpawnedGroup:
         return not self._is_expected_to_progress()
 
     def _is_expected_to_progress(self) -> bool:
-        active = self.active
-        if self.signals.ending or not active or any(map(self.signals.is_paused, active)):
+        active = self.active_members
+        if self.signals.ending_signals or not active or any(map(self.signals.is_paused, active)):
             return False  # the script has ended or paused a rank, or all have left
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return True  # the ranks wait only for each other
@@ -164,7 +164,7 @@ class SpawnedGroup:
 
     def was_killed_in_training(self, child: WorkerRecord) -> bool:
         """Whether a signal that the script did not intend has killed this rank while it trained in the group."""
-        if not self.has_trained or child.rank not in self.killed or child.rank in self.left:
+        if not self.has_trained or child.rank not in self.killed_ranks or child.rank in self.departed_ranks:
             return False
         if child.signal in _OWN_SIGNALS or child.error_report is not None:
             return False  # it has died of its own error, which the script may expect
@@ -182,30 +182,30 @@ class SpawnedGroup:
         """
         if member is self.script or member.alive or member.error_report is not None or ended_by_us(member):
             return True
-        return member.exit_code is not None or member.rank in self.killed
+        return member.exit_code is not None or member.rank in self.killed_ranks
 
     @property
-    def casualties(self) -> list[WorkerRecord]:
+    def failed_children(self) -> list[WorkerRecord]:
         """The children that have raised or were killed. An exit status alone may be a message to the script."""
-        return [child for child in self.children if has_raised(child) or child.rank in self.killed]
+        return [child for child in self.children if has_raised(child) or child.rank in self.killed_ranks]
 
     def is_stranded(self, now: float) -> bool:
         """Whether the script is stuck behind ranks that wait for a failed one. NCCL does not notice a lost peer."""
-        if self.signals.ending or not self._holds_up_script:
+        if self.signals.ending_signals or not self._holds_up_script:
             return False
-        if not self.active or not all(map(_is_waiting, self.active)):
+        if not self.active_members or not all(map(_is_waiting, self.active_members)):
             return False
 
-        # Unlike in `casualties`, an exit status counts here, because the other ranks evidently did not expect it.
+        # Unlike in `failed_children`, an exit status counts here, because the other ranks evidently did not expect it.
         failed = [
-            child for child in self.children if child.error_report or child.exit_code or child.rank in self.killed
+            child for child in self.children if child.error_report or child.exit_code or child.rank in self.killed_ranks
         ]
         if not failed:
             return False
 
         # The wait counts from the last failure or the last entry into a collective, whichever is later.
         times = [child.raised_at or child.ended_at or now for child in failed]
-        times += [member.heartbeat.coll_entered_at for member in self.active if member.heartbeat is not None]
+        times += [member.heartbeat.coll_entered_at for member in self.active_members if member.heartbeat is not None]
         return now >= max(times) + STRANDED_S
 
 
@@ -213,12 +213,12 @@ def choose_group(groups: list[SpawnedGroup]) -> SpawnedGroup | None:
     """Return the group to report: one that has failed, or else the oldest that is training, or else the newest."""
     complete = [group for group in groups if group.is_complete]
     failed = [group for group in complete if group.has_failed]
-    training = [group for group in complete if group.has_trained and group.active and group.ended_at is None]
+    training = [group for group in complete if group.has_trained and group.active_members and group.ended_at is None]
     return next(iter([*failed, *training, *reversed(complete)]), None)
 
 
 def last_step(worker: WorkerRecord) -> int:
-    return worker.heartbeat.completed if worker.heartbeat is not None else 0
+    return worker.heartbeat.completed_step if worker.heartbeat is not None else 0
 
 
 def has_raised(worker: WorkerRecord) -> bool:

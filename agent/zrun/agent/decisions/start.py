@@ -12,7 +12,7 @@ actions, each once the previous one has been answered:
 4. StartTorchrun, which starts the ranks from torchrun or from standbys.
 
 If the port turns out to be in use, node rank 0 launches again on another port. The other nodes' torchrun may meanwhile
-fail on the old one. Such a failure is held back as `lost_launch` for NEW_PORT_S: `plan_changed` discards it if a new
+fail on the old one. Such a failure is held back as `pending_launch_failure` for NEW_PORT_S: `plan_changed` discards it if a new
 port arrives, and otherwise `drive_lost` reports it.
 """
 
@@ -44,17 +44,17 @@ STORE_ERRORS: Final = (
 
 def begin(state: NodeState, plan: LaunchPlan) -> None:
     """Begin a new attempt: forget the last one's record, preemption signal and cleanup, and ensure a shim."""
-    state.seen = plan.attempt  # only a later attempt may begin from now on
+    state.newest_attempt_seen = plan.attempt  # only a later attempt may begin from now on
     state.record = AttemptRecord(plan=plan, attempt=plan.attempt)
     state.term_seen = False
-    state.removed = []
+    state.removed_leftovers = []
     # Requests to save are numbered. Those so far were meant for earlier attempts, so they count as served.
-    state.save_taken = state.order.save if state.order else 0
+    state.last_save_request = state.order.save if state.order else 0
 
     state.transition(Doing.SETUP if state.setup and not plan.skip_setup else Doing.STARTING)
     if not state.shim_ready and not state.shim_requested:
         state.shim_requested = True
-        state.out.append(EnsureShim(f"starting attempt {plan.attempt}"))
+        state.pending_actions.append(EnsureShim(f"starting attempt {plan.attempt}"))
 
 
 def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
@@ -63,9 +63,9 @@ def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
     before = record.plan
     record.plan = plan
     port_has_changed = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
-    if port_has_changed and record.launches and state.doing == Doing.STARTING:
+    if port_has_changed and record.launch_count and state.doing == Doing.STARTING:
         record.relaunching = True
-        record.lost_launch = None
+        record.pending_launch_failure = None
         state.kill(f"the store of attempt {record.attempt} moved to port {plan.master_port}")
 
 
@@ -76,7 +76,7 @@ def reset_for_relaunch(state: NodeState) -> None:
         plan=record.plan,
         attempt=record.attempt,
         warnings=record.warnings,
-        launches=record.launches,
+        launch_count=record.launch_count,
         relaunching=True,
         dir_check_requested=record.dir_check_requested,
         folder_shared=record.folder_shared,
@@ -86,9 +86,9 @@ def reset_for_relaunch(state: NodeState) -> None:
 def drive_lost(state: NodeState) -> None:
     """Fail a launch that could not reach the store, if no new port has arrived in time."""
     record = state.record
-    if record.lost_launch is not None and state.now >= record.lost_until:
-        record.node_failure = record.lost_launch
-        record.lost_launch = None
+    if record.pending_launch_failure is not None and state.now >= record.launch_failure_deadline:
+        record.node_failure = record.pending_launch_failure
+        record.pending_launch_failure = None
 
 
 def drive_start(state: NodeState) -> None:
@@ -100,12 +100,12 @@ def drive_start(state: NodeState) -> None:
     elif state.doing == Doing.SETUP and not record.setup_running:
         record.setup_running = True
         record.setup_until = None if state.setup_s is None else state.now + state.setup_s
-        state.out.append(StartSetup("setup has not run on this node yet"))
+        state.pending_actions.append(StartSetup("setup has not run on this node yet"))
     elif record.setup_until is not None and state.now >= record.setup_until:
         record.setup_until = None
-        state.out.append(EndSetup(f"did not finish within {state.setup_s:g} s (watchdog.setup)"))
+        state.pending_actions.append(EndSetup(f"did not finish within {state.setup_s:g} s (watchdog.setup)"))
 
-    if state.doing == Doing.STARTING and not record.killing:
+    if state.doing == Doing.STARTING and not record.is_kill_pending:
         _drive_torchrun(state)
 
 
@@ -115,46 +115,48 @@ def _drive_torchrun(state: NodeState) -> None:
     plan = plan_of(state)
     if state.host_memory.freeing:  # zrun is still releasing host memory of its own
         return
-    if state.has_gpus and not record.gpus_ready and not record.launches:
+    if state.has_gpus and not record.gpus_ready and not record.launch_count:
         if not record.gpus_awaited:
             record.gpus_awaited = True
-            state.out.append(AwaitGpuMemory(plan))
+            state.pending_actions.append(AwaitGpuMemory(plan))
         return
 
-    is_launched = record.launches and not record.relaunching
+    is_launched = record.launch_count and not record.relaunching
     awaits_port = plan.node_rank and not plan.master_port
     if is_launched or awaits_port:
         return
     if plan.nnodes > 1 and not record.folder_shared:
         if not record.dir_check_requested:
             record.dir_check_requested = True
-            state.out.append(CheckSharedDir(plan, f"all nodes of attempt {record.attempt} must share checkpoint.dir"))
+            state.pending_actions.append(
+                CheckSharedDir(plan, f"all nodes of attempt {record.attempt} must share checkpoint.dir")
+            )
         return
 
     where = f", its store is at {plan.master_addr}:{plan.master_port}" if plan.node_rank else ""
-    record.launches = record.launches + 1
-    record.torchrun = True  # it counts as running until `torchrun_exited`
+    record.launch_count = record.launch_count + 1
+    record.is_torchrun_running = True  # it counts as running until `torchrun_exited`
     record.relaunching = False
-    state.out.append(StartTorchrun(plan, record.launches, f"attempt {record.attempt}{where}"))
+    state.pending_actions.append(StartTorchrun(plan, record.launch_count, f"attempt {record.attempt}{where}"))
 
 
 def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
     """Launch again if the port was in use. Otherwise fail the attempt, unless the ranks have exited before torchrun."""
     record = state.record
-    record.torchrun = False
-    if record.killing or state.doing not in (Doing.STARTING, Doing.RUNNING):
+    record.is_torchrun_running = False
+    if record.is_kill_pending or state.doing not in (Doing.STARTING, Doing.RUNNING):
         return
     any_rank_started = any(worker.pid for worker in record.workers.values())
-    all_ranks_exited = any_rank_started and not record.living
+    all_ranks_exited = any_rank_started and not record.living_workers
     if all_ranks_exited:
         return  # torchrun's ordinary end: the ranks' own exits say how the attempt went
 
     port_was_in_use = not any_rank_started and event.address_in_use
-    if port_was_in_use and record.launches < LAUNCHES:
-        record.launches += 1
-        record.torchrun = True
-        why = f"the port was in use: launch {record.launches} of {LAUNCHES}"
-        state.out.append(StartTorchrun(plan_of(state), record.launches, why))
+    if port_was_in_use and record.launch_count < LAUNCHES:
+        record.launch_count += 1
+        record.is_torchrun_running = True
+        why = f"the port was in use: launch {record.launch_count} of {LAUNCHES}"
+        state.pending_actions.append(StartTorchrun(plan_of(state), record.launch_count, why))
         return
 
     if any_rank_started:
@@ -186,8 +188,8 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
         last_lines=event.last_lines,
     )
     if lost_store:
-        record.lost_launch = failure
-        record.lost_until = state.now + NEW_PORT_S
+        record.pending_launch_failure = failure
+        record.launch_failure_deadline = state.now + NEW_PORT_S
     else:
         record.node_failure = failure
 

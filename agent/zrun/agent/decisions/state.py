@@ -67,44 +67,44 @@ class NodeState:
 
         self.now = 0.0
         self.doing = Doing.IDLE
-        self.seen = 0
+        self.newest_attempt_seen = 0
         """The newest attempt that this node has begun or need not begin. Only a later one is started."""
         self.record = AttemptRecord()
         self.order: JobOrder | None = None
         self.shim_ready = False
         self.shim_requested = False
 
-        self.collecting = 0
+        self.collecting_incident = 0
         """The incident whose diagnostics are being collected, or 0."""
         self.collect_until = 0.0
         self.collect_shortened = False
         """Whether the diagnostics deadline was shortened because a kill is pending."""
-        self.collected = 0
+        self.last_collected_incident = 0
         """The latest incident whose collection has ended."""
 
-        self.save_taken = 0
-        """The number of the latest save request that was taken up. `persist_taken` is the same for snapshot writes."""
+        self.last_save_request = 0
+        """The number of the latest save request that was taken up. `last_persist_request` is the same for snapshot writes."""
         self.snapshot: MemoryCopy | None = None
         """The newest snapshot that a local rank has taken in any attempt."""
-        self.outlook = OutlookChanged()
+        self.allocation_outlook = OutlookChanged()
         """The signs that this node may soon lose its allocation."""
-        self.persist_taken = 0
-        self.persisted: Persisted | None = None
+        self.last_persist_request = 0
+        self.persist_result: Persisted | None = None
 
         self.term_seen = False
         """Whether a preemption signal has reached the agent or a rank in this attempt."""
         self.left_behind: list[str] = []
         """What the last cleanup could not kill or remove."""
-        self.removed: list[str] = []
+        self.removed_leftovers: list[str] = []
         """Leftover resources removed since the latest attempt began."""
-        self.leave = ""
+        self.exit_reason = ""
         """Why the agent is exiting at once, or ""."""
-        self.alone: Ending | None = None
+        self.ending_without_coordinator: Ending | None = None
         """How to stop when the node shuts down without a coordinator."""
         self.released = False
         """Whether the job is over for this node."""
 
-        self.out: list[NodeAction] = []
+        self.pending_actions: list[NodeAction] = []
         """The actions that the current event has caused so far."""
         self._history: list[str] = []
 
@@ -112,19 +112,19 @@ class NodeState:
         self._history = [*self._history[-40:], f"{self.now:.3f} {self.doing} -> {to} (attempt {self.record.attempt})"]
         if to not in TRANSITIONS[self.doing]:
             raise IllegalMoveError("\n".join(self._history))
-        self.out.append(LogTransition(self.doing, to, self.record.attempt))
+        self.pending_actions.append(LogTransition(self.doing, to, self.record.attempt))
         self.doing = to
 
     def kill(self, why: str) -> None:
         """Request that all of the job's processes be killed, unless that is pending. Answered by CleanupFinished."""
-        if not self.record.killing:
-            self.record.killing = True
-            self.out.append(KillAll(why))
+        if not self.record.is_kill_pending:
+            self.record.is_kill_pending = True
+            self.pending_actions.append(KillAll(why))
 
     def record_cleanup(self, left: list[str], removed: list[str]) -> None:
         """Record the result of the shim's cleanup."""
         self.left_behind = left
-        self.removed = [*self.removed, *removed][-MAX_REMOVED:]
+        self.removed_leftovers = [*self.removed_leftovers, *removed][-MAX_REMOVED:]
 
     def failures(self, *, failing: bool | None = None) -> list[Failure]:
         """Return the attempt's failures in time order.
@@ -135,19 +135,20 @@ class NodeState:
         job_failing = record.failed_at is not None if failing is None else failing
         why = record.ending.why if record.ending else ""
         outcomes = [
-            failure_of(worker, self.node, job_failing=job_failing, why=why) for worker in record.accountable.values()
+            failure_of(worker, self.node, job_failing=job_failing, why=why)
+            for worker in record.accountable_workers.values()
         ]
         failures = [failure for failure in outcomes if failure is not None]
 
         if record.node_failure:
             failures.insert(0, record.node_failure)
         # An observed job has no failures until one of the failed processes has exited.
-        elif self.observing and all(record.accountable[failure.rank].alive for failure in failures):
+        elif self.is_observe_only and all(record.accountable_workers[failure.rank].alive for failure in failures):
             return []
         return sorted(failures, key=lambda failure: failure.at)
 
     @property
-    def observing(self) -> bool:
+    def is_observe_only(self) -> bool:
         """Whether the job runs under `--observe`, which the runner expresses as an infinite exit timeout.
 
         As under torchrun, such a job fails only when a process has exited with an error.
@@ -161,7 +162,7 @@ class NodeState:
         return plan is not None and plan.nnodes > 1 and self.doing != Doing.IDLE
 
     @property
-    def settled(self) -> bool:
+    def are_failures_settled(self) -> bool:
         """Whether the failures are ready for root cause analysis.
 
         When one rank dies, its peers soon raise errors too, and the agent may see those first. So the coordinator must
@@ -175,7 +176,7 @@ class NodeState:
         """
         record = self.record
         awaits_dir_check = record.dir_check_requested and not record.folder_shared
-        if awaits_dir_check and record.node_failure is None and not record.killing:
+        if awaits_dir_check and record.node_failure is None and not record.is_kill_pending:
             return False
         if record.failed_at is None or self.now >= record.failed_at + SETTLE_S:
             return True
@@ -185,5 +186,7 @@ class NodeState:
             return self.now >= record.failed_at + KILLED_SETTLE_S
         if self.now < record.failed_at + MIN_SETTLE_S:
             return False
-        # `fresh_candidate` is an exception in flight, after which its rank has made no progress.
-        return not any(worker.error_report is None and worker.fresh_candidate() for worker in record.living_ranks)
+        # `current_in_flight_error` is an exception in flight, after which its rank has made no progress.
+        return not any(
+            worker.error_report is None and worker.current_in_flight_error() for worker in record.living_ranks
+        )

@@ -46,14 +46,18 @@ def wanted_ending(state: NodeState) -> Ending | None:
     if state.doing == Doing.IDLE:
         return None
 
-    # The node's own reasons come before the coordinator's order: the agent must exit (`leave`), is partitioned
-    # (`cut_off`), or is shutting down without a coordinator (`alone`).
-    if state.leave:
-        return Ending(End.KILL, 0.0, state.leave)
-    if record.cut_off:
-        return Ending(End.KILL, 0.0, record.cut_off)
-    if state.alone is not None and state.doing != Doing.FINISHED and (order is None or order.ending is None):
-        return state.alone
+    # The node's own reasons come before the coordinator's order: the agent must exit (`exit_reason`), is partitioned
+    # (`partition_reason`), or is shutting down without a coordinator (`ending_without_coordinator`).
+    if state.exit_reason:
+        return Ending(End.KILL, 0.0, state.exit_reason)
+    if record.partition_reason:
+        return Ending(End.KILL, 0.0, record.partition_reason)
+    if (
+        state.ending_without_coordinator is not None
+        and state.doing != Doing.FINISHED
+        and (order is None or order.ending is None)
+    ):
+        return state.ending_without_coordinator
 
     if order is None:
         return record.ending
@@ -70,13 +74,15 @@ def wanted_ending(state: NodeState) -> Ending | None:
     return record.ending
 
 
-def cut_off(state: NodeState, why: str, unix: float) -> None:
+def fence_partitioned_node(state: NodeState, why: str, unix: float) -> None:
     """Fence a partitioned node: kill its workers now, because the job may continue elsewhere."""
     record = state.record
-    if state.doing in (Doing.IDLE, Doing.FINISHED) or record.cut_off:
+    if state.doing in (Doing.IDLE, Doing.FINISHED) or record.partition_reason:
         return
-    record.cut_off = why
-    record.lost_launch = None  # drop a failure to launch that was being held back, since the partition replaces it
+    record.partition_reason = why
+    record.pending_launch_failure = (
+        None  # drop a failure to launch that was being held back, since the partition replaces it
+    )
     if state.doing != Doing.STOPPING and record.failed_at is None:
         record.node_failure = Failure(rank=-1, node=state.node, kind=FailureKind.NODE, at=unix, message=why)
 
@@ -105,14 +111,14 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     record = state.record
     if record.ending != ending or state.doing != Doing.STOPPING:
         begin_ending(state, ending)
-    if record.killing:
+    if record.is_kill_pending:
         return
 
-    living = record.living
+    living = record.living_workers
     if ending.how == End.KILL or not living or _handlers_are_done(state):
         state.kill(ending.why)
-    elif record.termed_at is not None:
-        _kill_when_due(state, record.termed_at, ending.why)
+    elif record.term_signal_sent_at is not None:
+        _kill_when_due(state, record.term_signal_sent_at, ending.why)
     elif ending.how == End.SAVE and _can_stop_together(state, living) and state.now < record.ending_until:
         # With several nodes, the step is negotiated through the coordinator.
         negotiate_step = drive_common if state.has_peers else drive_single_node
@@ -148,8 +154,8 @@ def _handlers_are_done(state: NodeState) -> bool:
         return False
     if state.now >= record.ending_until:
         return True
-    has_any_exited = len(record.living) < len(record.workers)
-    return has_any_exited and all(_is_stuck_in_collective(worker, state.now) for worker in record.living)
+    has_any_exited = len(record.living_workers) < len(record.workers)
+    return has_any_exited and all(_is_stuck_in_collective(worker, state.now) for worker in record.living_workers)
 
 
 def _is_stuck_in_collective(worker: WorkerRecord, now: float) -> bool:
@@ -163,19 +169,21 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     """Signal the ranks to end, and set the time at which they are killed."""
     record = state.record
     grace_s = max(record.ending_until - state.now, LAST_GRACE_S)
-    record.termed_at = state.now
+    record.term_signal_sent_at = state.now
     record.kill_at = state.now + grace_s
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it. So first write a request
-    # of the kind END there, which needs no step. `state.out` lists the actions that the agent is to carry out.
-    record.ask = StopProposal(StopKind.END, record.next_sequence(), 0)
-    state.out.append(WriteControlBlocks(record.ask, grace_s, ending.why))
-    state.out.append(SignalRanks([worker.rank for worker in living], _choose_signal(living, ending), ending.why))
+    # of the kind END there, which needs no step. `state.pending_actions` lists the actions that the agent is to carry out.
+    record.stop_proposal = StopProposal(StopKind.END, record.next_sequence(), 0)
+    state.pending_actions.append(WriteControlBlocks(record.stop_proposal, grace_s, ending.why))
+    state.pending_actions.append(
+        SignalRanks([worker.rank for worker in living], _choose_signal(living, ending), ending.why)
+    )
 
 
 def _choose_signal(living: list[WorkerRecord], ending: Ending) -> str:
     """Return the name of the signal that asks the ranks to end."""
     # A script that saves for itself gets the signal that zrun has received, since its handler may save on that one.
-    zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at is not None for worker in living)
+    zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at_step is not None for worker in living)
     signal_name = "TERM" if zrun_saves else ending.signal
     # WARNED means that the scheduler's warning signal has already reached a rank directly.
     if signal_name not in ("TERM", "INT") and all(Flag.WARNED in worker.flags for worker in living):
@@ -195,10 +203,10 @@ def drive_save(state: NodeState) -> None:
             drive_common(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")
         return
 
-    # Requests are numbered. Clearing `ask` makes `drive_single_node` begin a new proposal.
-    if latest_request > state.save_taken and not record.saving:
-        state.save_taken = latest_request
+    # Requests are numbered. Clearing `stop_proposal` makes `drive_single_node` begin a new proposal.
+    if latest_request > state.last_save_request and not record.saving:
+        state.last_save_request = latest_request
         record.saving = True
-        record.ask = None
+        record.stop_proposal = None
     if record.saving:
         drive_single_node(state, StopKind.SAVE, SAVE_WAIT_S, "a save was requested")

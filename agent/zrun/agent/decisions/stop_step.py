@@ -32,36 +32,36 @@ def write_request(state: NodeState, ask: StopProposal, within_s: float, why: str
     """Write `ask` to the control blocks, with the signal that the stop stands for."""
     if (ending := state.record.ending) is not None and ending.signalled:
         ask = replace(ask, signal=getattr(signal, f"SIG{ending.signal}", 0))
-    state.out.append(WriteControlBlocks(ask, within_s, why))
+    state.pending_actions.append(WriteControlBlocks(ask, within_s, why))
 
 
 def drive_single_node(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
     """Negotiate the common step on a single node.
 
-    `record.ask` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
+    `record.stop_proposal` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
 
     1. `propose` picks step 43, one after the furthest rank, and `write_request` puts it in the control blocks.
-    2. Each rank that sees it in time acknowledges its sequence number as `ack_seq`, and waits at step 43.
+    2. Each rank that sees it in time acknowledges its sequence number as `acknowledged_request_number`, and waits at step 43.
     3. Once all have acknowledged it, `advance_proposal` confirms it, and the ranks act on it. If a rank has instead
        passed step 43 unawares, a later step is proposed under the next number, and the waiting ranks go on.
     """
     record = state.record
     positions = [
-        RankPosition(worker.heartbeat.step, worker.heartbeat.ack_seq)
+        RankPosition(worker.heartbeat.step, worker.heartbeat.acknowledged_request_number)
         for worker in record.workers.values()
         if worker.alive and worker.heartbeat is not None and Flag.STOPPED_SAFE not in worker.flags
     ]
     if not positions:
         return
 
-    before = record.ask
+    before = record.stop_proposal
     if before is None or before.kind != kind:
-        record.ask = propose(positions, kind, record.next_sequence())
+        record.stop_proposal = propose(positions, kind, record.next_sequence())
     else:
-        record.ask = advance_proposal(before, positions)
-    if record.ask != before:
-        record.sequence = record.ask.sequence
-        write_request(state, record.ask, within_s, why)
+        record.stop_proposal = advance_proposal(before, positions)
+    if record.stop_proposal != before:
+        record.sequence = record.stop_proposal.sequence
+        write_request(state, record.stop_proposal, within_s, why)
 
 
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
@@ -79,45 +79,49 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
     if proposal is None or not workers:
         return
 
-    # `record.common` is the node's latest answer, which goes out with its reports. `sequence` numbers the proposals.
-    answered = record.common is not None and record.common.sequence >= proposal.sequence
+    # `record.common_step_answer` is the node's latest answer, which goes out with its reports. `sequence` numbers the proposals.
+    answered = record.common_step_answer is not None and record.common_step_answer.sequence >= proposal.sequence
     # The coordinator opens without a step, to learn the earliest one of each node.
     if not proposal.step:
         if not answered:
-            record.common = CommonAnswer(proposal.sequence, _soonest(workers, proposal.raised), agreed=False)
+            record.common_step_answer = CommonAnswer(
+                proposal.sequence, _soonest(workers, proposal.raised), agreed=False
+            )
         return
 
     _pass_to_ranks(state, proposal, kind, within_s, why)
-    if not answered and record.ask is not None:
-        _answer(state, record.ask, workers, proposal.sequence, proposal.raised)
+    if not answered and record.stop_proposal is not None:
+        _answer(state, record.stop_proposal, workers, proposal.sequence, proposal.raised)
 
 
 def _pass_to_ranks(state: NodeState, proposal: CommonStep, kind: StopKind, within_s: float, why: str) -> None:
     """Write the proposal to the control blocks when it is new, and again when the coordinator confirms it.
 
-    `record.ask` is what the blocks hold, and `record.common_taken` is the number of the proposal that it came from.
+    `record.stop_proposal` is what the blocks hold, and `record.applied_proposal_sequence` is the number of the proposal that it came from.
     """
     record = state.record
-    written = record.ask
-    if record.common_taken != proposal.sequence or written is None or written.kind != kind:
-        record.common_taken = proposal.sequence
-        record.ask = StopProposal(kind, record.next_sequence(), proposal.step)
+    written = record.stop_proposal
+    if record.applied_proposal_sequence != proposal.sequence or written is None or written.kind != kind:
+        record.applied_proposal_sequence = proposal.sequence
+        record.stop_proposal = StopProposal(kind, record.next_sequence(), proposal.step)
     elif proposal.confirmed and not written.confirmed:
-        record.ask = replace(written, confirmed=True)
+        record.stop_proposal = replace(written, confirmed=True)
 
-    if record.ask is not None and record.ask != written:
-        write_request(state, record.ask, within_s, why)
+    if record.stop_proposal is not None and record.stop_proposal != written:
+        write_request(state, record.stop_proposal, within_s, why)
 
 
 def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
     """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     # This returns `ask` confirmed, or moved to a later step, or unchanged while acknowledgements are outstanding.
-    advanced = advance_proposal(ask, [RankPosition(heartbeat.step, heartbeat.ack_seq) for heartbeat in heartbeats])
+    advanced = advance_proposal(
+        ask, [RankPosition(heartbeat.step, heartbeat.acknowledged_request_number) for heartbeat in heartbeats]
+    )
     if advanced.confirmed:
-        state.record.common = CommonAnswer(sequence, ask.step, agreed=True)
+        state.record.common_step_answer = CommonAnswer(sequence, ask.step, agreed=True)
     elif advanced != ask:
-        state.record.common = CommonAnswer(sequence, _soonest(workers, raised + 1), agreed=False)
+        state.record.common_step_answer = CommonAnswer(sequence, _soonest(workers, raised + 1), agreed=False)
 
 
 def _soonest(workers: list[WorkerRecord], raised: int) -> int:

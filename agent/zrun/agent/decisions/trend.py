@@ -23,19 +23,19 @@ _LEAST_PACE: Final = 0.4
 
 
 class Trend(NamedTuple):
-    """Steady growth between the points `first` and `last` of a track."""
+    """Steady growth between the points `first_point` and `last_point` of a track."""
 
-    first: int
-    last: int
-    began: float
-    ended: float
+    first_point: int
+    last_point: int
+    began_at: float
+    ended_at: float
     per_s: float
     """How fast the amount has grown."""
-    to_come: float
+    remaining_growth: float
     """How much more it will grow if it keeps slowing down as it has; infinite if it does not slow down."""
     room_per_s: float
     """How fast the room has shrunk. It is lower if the growth costs nothing, like mapping pages that exist anyway."""
-    first_room: float
+    initial_headroom: float
     """The room that the growth could take at the beginning, given that peaks of use will recur.
 
     If 80 GB were free, and each evaluation briefly uses 15 GB on top of the trend, this is 65 GB.
@@ -43,10 +43,10 @@ class Trend(NamedTuple):
 
     @property
     def lasted_s(self) -> float:
-        return self.ended - self.began
+        return self.ended_at - self.began_at
 
     @property
-    def taken(self) -> float:
+    def total_growth(self) -> float:
         """The growth over the whole window."""
         return self.per_s * self.lasted_s
 
@@ -89,7 +89,7 @@ class Track:
             # Skip windows of nearly the same length: after one of 110 s, the next has at most 100 s.
             longest_to_try_s = lasted_s / _WINDOW_RATIO
             trend = self._fit(first, last, parts)
-            if trend is not None and trend.taken >= least:
+            if trend is not None and trend.total_growth >= least:
                 yield trend
 
     def rise(self, began: float, ended: float, parts: int) -> float:
@@ -130,18 +130,18 @@ class Track:
 
         # Adding the growth so far to a point's room gives the room that it would have had at the window's beginning.
         # A peak that leaves 55 GB, after 10 GB of growth, would have left 65 GB. The growth is counted with `per_s`,
-        # as in `Trend.taken`, because the leak detector compares the two.
+        # as in `Trend.total_growth`, because the leak detector compares the two.
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
         first_room = min(self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2]))
         return Trend(
-            first=first,
-            last=last,
-            began=began,
-            ended=ended,
+            first_point=first,
+            last_point=last,
+            began_at=began,
+            ended_at=ended,
             per_s=per_s,
-            to_come=_extrapolate(rises),
+            remaining_growth=_extrapolate(rises),
             room_per_s=room_per_s,
-            first_room=first_room,
+            initial_headroom=first_room,
         )
 
     def _merge_old_points(self) -> None:

@@ -33,7 +33,7 @@ class CountError(Exception):
     """torch has not answered."""
 
 
-def query(*options: str) -> list[str]:
+def run_nvidia_smi(*options: str) -> list[str]:
     """Return the lines that nvidia-smi prints, or none without a driver. Slow."""
     try:
         process = subprocess.run(["nvidia-smi", *options], capture_output=True, text=True, timeout=20, check=False)
@@ -44,7 +44,7 @@ def query(*options: str) -> list[str]:
 
 def installed() -> list[str]:
     """Return one line per GPU or MIG instance, such as "GPU 0: NVIDIA H100 (UUID: GPU-5e1f...)". Slow."""
-    return query("-L")
+    return run_nvidia_smi("-L")
 
 
 def count_visible(listing: Sequence[str], selection: str | None) -> int:

@@ -15,20 +15,20 @@ from zrun.wire.report import Vitals
 
 
 class HardwareMonitor:
-    """Runs the hardware checks in the background. `gpus` is None on a node without NVIDIA's tools."""
+    """Runs the hardware checks in the background. `gpu_monitor` is None on a node without NVIDIA's tools."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         """`changed` is called when a check finds a problem, or finds that one is gone."""
-        self.gpus = GpuMonitor(changed) if shutil.which("nvidia-smi") else None
+        self.gpu_monitor = GpuMonitor(changed) if shutil.which("nvidia-smi") else None
         self.command = HealthCommand(env.get(env.HEALTH_COMMAND), changed)
         self.container = ContainerMemory()
 
     async def run(self) -> None:
-        await asyncio.gather(*(part.run() for part in (self.gpus, self.command) if part), return_exceptions=True)
+        await asyncio.gather(*(part.run() for part in (self.gpu_monitor, self.command) if part), return_exceptions=True)
 
     def add_to(self, vitals: Vitals) -> Vitals:
         """Return `vitals` with the latest results of the checks."""
-        sample = self.gpus.sample if self.gpus else GpuSample()
+        sample = self.gpu_monitor.sample if self.gpu_monitor else GpuSample()
         problem = "; ".join(filter(None, [*sample.problems, self.command.problem]))
         return replace(
             vitals,

@@ -120,12 +120,12 @@ class SystemVSegment:
 
     id: int
     size: int
-    creator: int
+    creator_pid: int
     """The pid of the process that created it."""
-    attached: int
+    attachment_count: int
     """The number of its current attachments to processes."""
     uid: int
-    changed: float
+    changed_unix: float
     """The Unix time of its creation, or of the last change to its attributes."""
 
 

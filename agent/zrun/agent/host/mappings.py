@@ -30,8 +30,8 @@ class Mappings(NamedTuple):
     """The number of a process's mappings, and the bytes that map zrun's snapshots and other files in /dev/shm."""
 
     number: int = 0
-    snapshots: int = 0
-    shm: int = 0
+    snapshot_bytes: int = 0
+    shm_bytes: int = 0
 
 
 def read_maps(pid: int) -> bytes:

@@ -54,7 +54,7 @@ class MemoryWatch:
     """Watches the memory of one attempt's ranks on this node.
 
     `sample` notes each rank's peak and cgroup while it lives, since neither can be read after its exit. It also records
-    when an OOM counter rose. `killed` later matches a death to such a rise.
+    when an OOM counter rose. `consume_oom_kill` later matches a death to such a rise.
     """
 
     def __init__(self, unix: float, *, proc: Path = PROC, cgroups: Path = CGROUPS) -> None:
@@ -83,16 +83,16 @@ class MemoryWatch:
             self._sample_rank(self._ranks.setdefault(rank, _Rank()), pid)
         self._update_counters(unix)
 
-    def usage(self, rank: int) -> tuple[int, int]:
+    def peak_and_limit(self, rank: int) -> tuple[int, int]:
         """Return the rank's peak resident bytes and its cgroup limit; 0 means unknown or unlimited."""
         record = self._ranks.get(rank, _Rank())
         return record.peak_bytes, record.limit_bytes
 
     def explains_exit(self, rank: int, code: int | None, signal: str | None, at: float) -> bool:
         """Whether the rank's exit at `at` was an OOM kill, either of the rank or of a child that it propagates."""
-        return (signal == "SIGKILL" or code in _PROPAGATED_KILL_CODES) and self.killed(rank, at, time.time())
+        return (signal == "SIGKILL" or code in _PROPAGATED_KILL_CODES) and self.consume_oom_kill(rank, at, time.time())
 
-    def killed(self, rank: int, at: float, unix: float) -> bool:
+    def consume_oom_kill(self, rank: int, at: float, unix: float) -> bool:
         """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill.
 
         `unix` is the present time. A process frees its memory before its exit shows, so a rank of 20 GiB matches a rise

@@ -190,8 +190,8 @@ def _read_family(rank: LiveRank, rank_pids: set[int]) -> list[_Process]:
         return []
     main.mapped = mappings.summarize(mappings.read_maps(rank.pid))
     main.private = max(0, main.private - rank.staged_bytes)
-    main.shared = max(0, main.shared - main.mapped.snapshots)
-    main.zrun_address_space = main.mapped.snapshots + rank.staged_bytes
+    main.shared = max(0, main.shared - main.mapped.snapshot_bytes)
+    main.zrun_address_space = main.mapped.snapshot_bytes + rank.staged_bytes
     children = (_read_process(rank.rank, pid, is_rank=False) for pid in descendants(rank.pid, rank_pids))
     return [main, *filter(None, children)]
 
@@ -247,7 +247,7 @@ def _read_shm(by_holder: dict[Holder, list[_Process]], zrun_memory: ZrunMemory) 
         disk = os.statvfs(SHM)
         size = disk.f_blocks * disk.f_frsize
         free = disk.f_bavail * disk.f_frsize
-    shares = {holder: max(process.mapped.shm for process in group) for holder, group in by_holder.items()}
+    shares = {holder: max(process.mapped.shm_bytes for process in group) for holder, group in by_holder.items()}
     return Reading(Resource.SHM, max(0, size - free - zrun_memory.in_shm), free, size, "its size", shares=shares)
 
 

@@ -27,7 +27,7 @@ from zrun.core.ipc.events import RankEvent, spawned_group_path
 def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
     """Answer an event JOINED. If the attempt is ending, the process waits to be killed."""
     state = job.machine.state
-    if job.shim is None or state.doing not in ACTIVE_STATES or state.record.killing:
+    if job.shim is None or state.doing not in ACTIVE_STATES or state.record.is_kill_pending:
         return
 
     rank = event["index"]
@@ -49,8 +49,8 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
     if group is not None:
         job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script_itself))
-    # Once a group is complete (`spawned`), this file has the script report its subprocesses, for `follow_commands`.
-    if state.record.spawned is not None:
+    # Once a group is complete (`reported_group`), this file has the script report its subprocesses, for `follow_commands`.
+    if state.record.reported_group is not None:
         with suppress(OSError):  # the shim reports a full disk
             spawned_group_path(attempt.paths.spool_dir).touch()
     if not is_script_itself:

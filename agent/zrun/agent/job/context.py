@@ -39,7 +39,7 @@ class Job(ABC):
     machine: NodeMachine
 
     def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
-        self.written_spec = spec_from_dict(config.spec)
+        self.submitted_spec = spec_from_dict(config.spec)
         """The spec as it was submitted. `spec` adds the effects of the setup commands."""
         self.config = config
         self.node = node
@@ -49,7 +49,7 @@ class Job(ABC):
         self.redactor = Redactor(config.secrets.values())
         self.storage = JobStorage(config, node, self.warn)
         self.memory = HostMemory(self.warn)
-        self.markers = SetupMarkers(self.storage.node_dir)
+        self.setup_markers = SetupMarkers(self.storage.node_dir)
         """The record of the setup commands that have succeeded on this node, and of the variables that they left."""
         self.attempt: Attempt | None = None
         self.shim: ShimClient | None = None
@@ -66,13 +66,13 @@ class Job(ABC):
     @property
     def spec(self) -> JobSpec:
         """The job's spec, with the variables and the interpreter that its setup commands have left on this node."""
-        return self.markers.environment_of(self.written_spec).apply(self.written_spec, self.config.secrets)
+        return self.setup_markers.environment_of(self.submitted_spec).apply(self.submitted_spec, self.config.secrets)
 
     @property
     def paths(self) -> AttemptPaths:
         attempt = self.machine.state.record.attempt
         storage = self.storage
-        return AttemptPaths(storage.folder, self.config.job, self.node, attempt, self.boot, storage.local.path)
+        return AttemptPaths(storage.folder, self.config.job, self.node, attempt, self.boot, storage.local_folder.path)
 
     def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a background task, which is cancelled when the job closes."""
@@ -96,7 +96,7 @@ class Job(ABC):
         drain = partial(drain_leftover_output, self.paths, newest, self.spec, self.warn, lambda: self.redactor)
         self.storage.post(drain)
 
-    def tail(self, log: Path, start: int = 0) -> list[str]:
+    def read_log_tail(self, log: Path, start: int = 0) -> list[str]:
         """Return the last lines of a log, redacted, or none while the storage stalls."""
         try:
             text = self.storage.thread.call(lambda: read_tail(log, start))

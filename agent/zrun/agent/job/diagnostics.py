@@ -19,7 +19,7 @@ async def dump_stacks(job: Job, into: str) -> None:
     """Dump the stacks of all live ranks into a subdirectory of the run, at a user's request."""
     if job.attempt is None:
         return
-    targets = job.attempt.targets(job.machine.state.record.living_ranks)
+    targets = job.attempt.prepare_dump_targets(job.machine.state.record.living_ranks)
     try:
         with job.storage.staged(job.storage.folder.root / into) as staging:
             await monitor_stacks.take_stacks(targets, staging, job.node, job.redactor)
@@ -53,7 +53,7 @@ async def collect_evidence(job: Job, incident: int) -> None:
     into = job.storage.folder.incident(incident) if incident else job.paths.attempt_dir / "lingering"
     stacks = monitor_stacks.TakenStacks()
     # This is read before the stacks are taken, because writing a dump would make an idle rank look busy.
-    working = attempt.watched.working() if attempt is not None else frozenset()
+    working = attempt.reported_heartbeats.working_ranks() if attempt is not None else frozenset()
     try:
         if attempt is not None:
             stacks = await attempt.collect_diagnostics(state.record.ranks.values(), into, job.node)

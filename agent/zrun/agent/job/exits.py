@@ -25,11 +25,11 @@ def describe_exit(
     rank = worker.rank
     last_lines = attempt.logs.last_lines(rank)
     if not worker.booted and not last_lines:
-        last_lines = job.tail(attempt.paths.torchrun_log)
+        last_lines = job.read_log_tail(attempt.paths.torchrun_log)
 
     ended_by_zrun = worker.signalled_unix is not None
-    oom = not ended_by_zrun and attempt.memory.explains_exit(rank, code, signal, at)
-    disks_without_room = [] if ended_by_zrun or code == 0 else full_disks(attempt.disks)
+    oom = not ended_by_zrun and attempt.oom_watch.explains_exit(rank, code, signal, at)
+    disks_without_room = [] if ended_by_zrun or code == 0 else full_disks(attempt.output_dirs)
 
     dumped = signal in _FATAL_SIGNALS and not ended_by_zrun
     stack = fatal_stack(attempt.paths.spool_dir / f"rank-{rank}.stacks") if dumped else ""
@@ -38,8 +38,10 @@ def describe_exit(
     stack = job.redactor.text(shorten_strings(stack, _MAX_STACK_LENGTH))
 
     zrun_memory = None if ended_by_zrun or code == 0 else job.memory.held_lately()
-    shortages = attempt.growth.shortages(rank)
-    after = PostMortem(*attempt.memory.usage(rank), tuple(disks_without_room), stack, location, zrun_memory, shortages)
+    shortages = attempt.growth_monitor.shortages(rank)
+    after = PostMortem(
+        *attempt.oom_watch.peak_and_limit(rank), tuple(disks_without_room), stack, location, zrun_memory, shortages
+    )
     return e.RankExited(
-        rank, worker.pid, exit_code=code, signal=signal, unix=at, last_lines=last_lines, oom=oom, after=after
+        rank, worker.pid, exit_code=code, signal=signal, unix=at, last_lines=last_lines, oom=oom, post_mortem=after
     )

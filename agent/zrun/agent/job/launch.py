@@ -38,10 +38,10 @@ from zrun.agent.logs.leftovers import drain_leftover_output
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.core.env import select, without_own
+from zrun.core.env import select, without_zrun_variables
 from zrun.core.errors import LaunchError
 from zrun.core.shadows import find_shadows
-from zrun.core.strings.secret_references import reveal, reveal_variables
+from zrun.core.strings.secret_references import resolve_secret_references, reveal_variables
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
@@ -58,9 +58,9 @@ class Launcher:
     """The launch steps of one job on this node.
 
     Shared storage can block for minutes, so the `_prepare_*` methods run on the storage thread. A step waits for them
-    in the task `starting`, which a kill cancels.
+    in the task `start_task`, which a kill cancels.
 
-    `job.written_spec` is the spec as submitted, and `job.spec` adds what the setup commands have changed. `job.markers`
+    `job.submitted_spec` is the spec as submitted, and `job.spec` adds what the setup commands have changed. `job.setup_markers`
     remembers these changes, and whether the commands have succeeded here.
 
     The GPUs are counted in four ways:
@@ -74,7 +74,7 @@ class Launcher:
     def __init__(self, job: Job, gpus: int, hardware: HardwareMonitor) -> None:
         self._job = job
         self.ranks = RankLauncher(job.config.job, job.storage.node_dir, job.warn, job.storage.post)
-        self.starting: asyncio.Task[None] | None = None
+        self.start_task: asyncio.Task[None] | None = None
 
         self._setup_log = job.storage.node_dir / "setup.log"
         self._setup_text = ""
@@ -111,8 +111,8 @@ class Launcher:
         env = self.environment(plan, paths)
         self._setup_text = job.spec.setup or ""
         self.setup_timeout = ""
-        # `reveal` puts the secrets' values in place of their references.
-        argv = ["bash", "-c", reveal(build_script(job.spec, paths.spool_dir), env)]
+        # `resolve_secret_references` puts the secrets' values in place of their references.
+        argv = ["bash", "-c", resolve_secret_references(build_script(job.spec, paths.spool_dir), env)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, ranks=None)
 
     def _prepare_setup(self, paths: torchrun.AttemptPaths) -> bool:
@@ -123,7 +123,7 @@ class Launcher:
             self._check_resources()
         torchrun.create_attempt_folder(paths, [])
 
-        if not job.markers.setup_wanted(job.spec):
+        if not job.setup_markers.setup_wanted(job.spec):
             return False
         with contextlib.suppress(OSError):
             self._setup_log.unlink(missing_ok=True)
@@ -139,7 +139,7 @@ class Launcher:
         except OSError as error:  # the file remains, readable only by its owner
             job.warn(f"cannot redact secrets in {self._setup_log.name}: {error}")
 
-        changes = take_changes(job.paths.spool_dir, job.written_spec, job.config.secrets)
+        changes = take_changes(job.paths.spool_dir, job.submitted_spec, job.config.secrets)
         if timeout_message or exit_status is None or exit_status["exit_code"] != 0:
             job.feed(e.SetupEnded(self._setup_failure(exit_status, timeout_message)))
             return
@@ -148,8 +148,8 @@ class Launcher:
             job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
         elif changes.python is not None:
             job.log.info("setup selected an interpreter", python=changes.python)
-        job.markers.remember(self._setup_text, changes or SetupEnvironment())
-        job.storage.post(partial(job.markers.setup_succeeded, self._setup_text))
+        job.setup_markers.remember(self._setup_text, changes or SetupEnvironment())
+        job.storage.post(partial(job.setup_markers.setup_succeeded, self._setup_text))
         job.feed(e.SetupEnded(None))
 
     def _setup_failure(self, exit_status: ProcessExit | None, timeout_message: str) -> Failure:
@@ -166,14 +166,14 @@ class Launcher:
         else:
             outcome = f"failed: code {exit_code}"
         failure = self._job.failure(FailureKind.SETUP, f"the setup commands {outcome}")
-        return replace(failure, exit_code=exit_code, signal=signal, last_lines=self._job.tail(self._setup_log))
+        return replace(failure, exit_code=exit_code, signal=signal, last_lines=self._job.read_log_tail(self._setup_log))
 
     # --- step 2: the GPUs' memory
 
     async def await_gpu_memory(self, plan: LaunchPlan) -> None:
         """Wait until the GPUs are as free as before the previous attempt, and note their use for the next one."""
         job = self._job
-        gpus = self._hardware.gpus
+        gpus = self._hardware.gpu_monitor
         if gpus is not None:
             for index in await gpus.wait_for_release(self._gpu_baseline):
                 job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
@@ -221,7 +221,9 @@ class Launcher:
 
         assert job.shim is not None
         environment = self.environment(plan, paths)
-        launch = LaunchConfig(job.spec, plan, paths, environment, ranks=ranks, port=port, shadowed=shadowed)
+        launch = LaunchConfig(
+            job.spec, plan, paths, environment, ranks=ranks, port=port, workdir_shadows_stdlib=shadowed
+        )
         # A warm start may still change its port, so the other nodes learn it only once the shim has bound it.
         job.feed(e.Launched(ranks, 0 if launch.must_use_standbys else launch.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
@@ -275,13 +277,13 @@ class Launcher:
             job.log.warning("cannot prepare spare standbys", error=str(error))
 
     def cancel(self) -> None:
-        if self.starting is not None:
-            self.starting.cancel()
+        if self.start_task is not None:
+            self.start_task.cancel()
         self.ranks.cancel_activation()
 
     def close_attempt(self) -> None:
         if self._job.attempt is not None:
-            self._job.attempt.clear()
+            self._job.attempt.delete_raw_files()
             self._job.attempt.close()
             self._job.attempt = None
 
@@ -290,7 +292,7 @@ class Launcher:
     @property
     def _submitted_env(self) -> dict[str, str]:
         """The submitter's variables, without those that the setup commands have unset."""
-        return self._job.markers.environment_of(self._job.written_spec).without_removed(self._job.config.env)
+        return self._job.setup_markers.environment_of(self._job.submitted_spec).without_removed(self._job.config.env)
 
     @property
     def _visible_gpus(self) -> int:
@@ -332,7 +334,7 @@ class Launcher:
     def _check_resources(self) -> None:
         job = self._job
         gpus = self._counted_by_torch.devices if self._counted_by_torch is not None else self._gpus
-        job.markers.check_resources(job.spec.resources, vitals.read(gpus), job.storage.folder.root, torchrun.SHM)
+        job.setup_markers.check_resources(job.spec.resources, vitals.read(gpus), job.storage.folder.root, torchrun.SHM)
 
     def environment(self, plan: LaunchPlan, paths: torchrun.AttemptPaths) -> dict[str, str]:
         """Return the variables of an attempt's processes on this node."""
@@ -345,5 +347,5 @@ class Launcher:
             job.log.info("ignored launcher variables", names=dropped)
         if job.spec.secrets:
             # The user's variables may contain references to secrets, which get their values only now.
-            return env | reveal_variables(without_own(env))
+            return env | reveal_variables(without_zrun_variables(env))
         return env

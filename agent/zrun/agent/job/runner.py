@@ -81,9 +81,9 @@ class JobRunner(Job):
         self._hardware = hardware
         self._changed = changed
         self._launcher = Launcher(self, gpus, hardware)
-        self.writer = SnapshotWriter(self)
-        self._link = ShimLink(self, self._launcher, self.writer, beats, starter)
-        self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpus is not None)
+        self.snapshot_writer = SnapshotWriter(self)
+        self._link = ShimLink(self, self._launcher, self.snapshot_writer, beats, starter)
+        self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpu_monitor is not None)
 
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
@@ -102,7 +102,7 @@ class JobRunner(Job):
     def is_steady(self) -> bool:
         """Whether the ranks are training and nothing is asked of them. The agent then polls less often."""
         attempt = self._current_attempt()
-        if attempt is None or attempt.logs.is_behind or attempt.watched.any_stopped():
+        if attempt is None or attempt.logs.is_behind or attempt.reported_heartbeats.any_stopped():
             return False
         return pace.is_steady(self.machine.state) and self.machine.deadline() is None
 
@@ -116,9 +116,9 @@ class JobRunner(Job):
 
         Raises msgspec.ValidationError without changing anything.
         """
-        self.written_spec = spec_from_dict(config.spec)
+        self.submitted_spec = spec_from_dict(config.spec)
         self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
-        self.redactor = self.redactor.also(config.secrets.values())
+        self.redactor = self.redactor.with_secrets(config.secrets.values())
         self.feed(self._limits())
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
@@ -147,7 +147,7 @@ class JobRunner(Job):
 
         if self.attempt is not None:
             # A process group that the script has started, as with mp.spawn, is reported in place of the script.
-            group = self.machine.state.record.spawned
+            group = self.machine.state.record.reported_group
             self.attempt.reported_group = group.number if group is not None else 0
         if (fields := urgent_fields(self.machine.state)) != self._urgent_fields:
             self._urgent_fields = fields
@@ -164,8 +164,8 @@ class JobRunner(Job):
             self._poll_attempt(attempt)
         self._poll_memory()
         due = self.machine.deadline()
-        # For a moment after a failure, the state is not `settled`: it awaits the other ranks' errors.
-        if (due is not None and time.monotonic() >= due) or not state.settled:
+        # For a moment after a failure, the state is not `are_failures_settled`: it awaits the other ranks' errors.
+        if (due is not None and time.monotonic() >= due) or not state.are_failures_settled:
             self.feed(e.TimeUp())
 
     def _poll_attempt(self, attempt: Attempt) -> None:
@@ -178,10 +178,12 @@ class JobRunner(Job):
         # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
         attempt.heartbeats.activity.store_port = state.record.port
         attempt.sample(state.record.living_ranks)
-        # If the script has started a process group, that sample has covered the group's ranks, which are `watched` in
+        # If the script has started a process group, that sample has covered the group's ranks, which are `reported_heartbeats` in
         # its place. Sample the script too, so that its work at its exit is still seen.
-        if attempt.watched is not attempt.heartbeats:
-            attempt.heartbeats.sample({script.rank: script.pid for script in state.record.living}, time.monotonic())
+        if attempt.reported_heartbeats is not attempt.heartbeats:
+            attempt.heartbeats.sample(
+                {script.rank: script.pid for script in state.record.living_workers}, time.monotonic()
+            )
 
         # Heartbeats are read before the events, but fed after them. So when the machine sees step 8, it already has
         # every event that the rank wrote before step 8.
@@ -192,8 +194,8 @@ class JobRunner(Job):
 
         # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
         added_ranks.follow_commands(self)
-        # Look for leaks. `memory.zruns` is the memory that zrun itself holds, which must not count as the job's.
-        attempt.growth.poll(state.record.living_ranks, self.memory.zruns, total_steps(state))
+        # Look for leaks. `memory.held_by_zrun` is the memory that zrun itself holds, which must not count as the job's.
+        attempt.growth_monitor.poll(state.record.living_ranks, self.memory.held_by_zrun, total_steps(state))
 
     def read_events(self, rank: int) -> None:
         """Feed a rank's new events. Also called before its exit is fed, so that the machine knows its last error."""
@@ -214,7 +216,9 @@ class JobRunner(Job):
     def _poll_memory(self) -> None:
         state = self.machine.state
         shim_pid = self.shim.pid if self.shim is not None else None
-        budget_event = self.memory.poll(state, self.attempt, shim_pid, self._launcher.ranks.pids, time.monotonic())
+        budget_event = self.memory.poll(
+            state, self.attempt, shim_pid, self._launcher.ranks.all_standby_pids, time.monotonic()
+        )
         if budget_event != state.host_memory:
             self.feed(budget_event)
 
@@ -257,7 +261,7 @@ class JobRunner(Job):
             return None
         data = attempt.logs.metrics.take_chart_data()
         # While ranks run, empty data is sent too. Otherwise the coordinator would take this for an older agent.
-        return data if data.points or record.living else None
+        return data if data.points or record.living_workers else None
 
     async def close(self) -> None:
         """Have the shim kill any remaining processes, drain their output and delete unredacted files."""
@@ -277,7 +281,7 @@ class JobRunner(Job):
                 self.run(self._link.start())
             case a.StartSetup(why):
                 self.log.info("starting setup", why=why)
-                launcher.starting = self.run(launcher.start_setup())
+                launcher.start_task = self.run(launcher.start_setup())
             case a.EndSetup(why):
                 self.log.warning("stopping setup", why=why)
                 launcher.setup_timeout = why
@@ -290,7 +294,7 @@ class JobRunner(Job):
             case a.StartTorchrun(plan, number, why):
                 self.log.info("launching attempt", attempt=plan.attempt, launch=number, why=why)
                 launcher.close_attempt()
-                launcher.starting = self.run(launcher.start_ranks(plan))
+                launcher.start_task = self.run(launcher.start_ranks(plan))
 
             case a.WriteControlBlocks(ask, within_s, why):
                 self.log.info("stop request", kind=ask.kind.name, step=ask.step, confirmed=ask.confirmed, why=why)
@@ -305,7 +309,7 @@ class JobRunner(Job):
                 # As after a signal, whatever these ranks do from now on is no cause of failure.
                 self.feed(e.Signalled(ranks, time.time()))
                 if self.attempt is not None:
-                    self.attempt.watched.request_abort()
+                    self.attempt.reported_heartbeats.request_abort()
             case a.KillAll(why):
                 self.log.info("kill all", why=why)
                 self._link.kill_all()
@@ -335,10 +339,10 @@ class JobRunner(Job):
 
             case a.PersistSnapshot(plan, why):
                 self.log.info("writing the newest snapshot to disk", why=why)
-                self.writer.start(plan.node_rank, launcher.environment(plan, self.paths))
+                self.snapshot_writer.start(plan.node_rank, launcher.environment(plan, self.paths))
             case a.CancelPersist(why):
                 self.log.info("cancelling the snapshot's write", why=why)
-                self.writer.cancel()
+                self.snapshot_writer.cancel()
             case a.DeleteCheckpoints(steps):
                 self.log.info("deleting disposable checkpoints", steps=steps)
                 directory = parse_location(self.spec.checkpoint.dir, self.storage.folder.root)
@@ -356,7 +360,7 @@ class JobRunner(Job):
                 assert_never(action)
 
     def _on_transition(self, current: Doing, attempt: int) -> None:
-        self.storage.deletion.hurry()  # check more often again whether the run directory was deleted
+        self.storage.deletion_watch.reset_check_interval()  # check more often again whether the run directory was deleted
         if current == Doing.FAILED:
             self._hardware.command.run_soon()  # the user's health command may find the cause
         if current in {Doing.IDLE, Doing.FINISHED}:
@@ -377,7 +381,7 @@ class JobRunner(Job):
         # `setup` says whether the job's setup commands have yet to run, which is looked up on the storage.
         try:
             setup = self.spec.setup is not None and self.storage.thread.call(
-                lambda: self.markers.setup_wanted(self.spec)
+                lambda: self.setup_markers.setup_wanted(self.spec)
             )
         except StorageStalledError:
             setup = True  # checked again before it runs

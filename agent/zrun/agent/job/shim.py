@@ -58,7 +58,7 @@ class ShimLink:
         self._log_start = 0
         """Earlier bytes of the log are from previous shims."""
         self._kill_number = 0
-        """The number of the latest kill. `job.shim.spawned` is that of the latest spawn."""
+        """The number of the latest kill. `job.shim.latest_spawn_id` is that of the latest spawn."""
         self._closing = False
         self.lease_s = 0.0
 
@@ -72,18 +72,18 @@ class ShimLink:
         try:
             log = await job.on_storage(open_log)
             shim = job.shim = ShimClient(self._keepalives, self._on_message, starter=self._starter)
-            await shim.start(job.config.job, job.boot, job.storage.lock, log)
+            await shim.start(job.config.job, job.boot, job.storage.lock_path, log)
         except OSError as error:
             job.shim = None
             why = f"{describe_error(error, job.storage.node_dir)}: the shim cannot be started"
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, why)))
             return
         # This sets how long the shim tolerates an agent that sends no keepalives.
-        shim.lease(max(self.lease_s, MAX_PAUSE_S))
+        shim.set_keepalive_timeout(max(self.lease_s, MAX_PAUSE_S))
 
     def set_lease(self, lease_s: float) -> None:
         if lease_s != self.lease_s and self._job.shim is not None:
-            self._job.shim.lease(max(lease_s, MAX_PAUSE_S))
+            self._job.shim.set_keepalive_timeout(max(lease_s, MAX_PAUSE_S))
         self.lease_s = lease_s
 
     def signal(self, ranks: list[int], number: int) -> None:
@@ -93,7 +93,7 @@ class ShimLink:
             return
 
         # The pids are still valid, because the lost shim had reaped none of these ranks a moment ago.
-        for worker in self._job.machine.state.record.living:
+        for worker in self._job.machine.state.record.living_workers:
             if worker.rank in ranks:
                 with suppress(OSError):
                     os.kill(worker.pid, number)
@@ -102,8 +102,8 @@ class ShimLink:
         job = self._job
         record = self._job.machine.state.record
         self._launcher.cancel()
-        if record.living or record.groups:  # ranks, or process groups that the script has started itself
-            job.feed(e.Signalled([worker.rank for worker in record.living], time.time()))
+        if record.living_workers or record.groups:  # ranks, or process groups that the script has started itself
+            job.feed(e.Signalled([worker.rank for worker in record.living_workers], time.time()))
         if job.shim is None:
             job.feed(e.CleanupFinished([]))
             return
@@ -147,15 +147,15 @@ class ShimLink:
                 self._rank_exited(message)
 
             case "spawned" if message["name"] == snapshot_writer.NAME:
-                self._writer.spawned(message["id"], message["pid"])
-            case "exited" | "not-spawned" if job.shim is None or message["id"] != job.shim.spawned:
+                self._writer.handle_spawned(message["id"], message["pid"])
+            case "exited" | "not-spawned" if job.shim is None or message["id"] != job.shim.latest_spawn_id:
                 pass  # refers to an earlier spawn
             case "exited" if message["name"] == "torchrun":
-                lines = job.tail(job.attempt.paths.torchrun_log) if job.attempt is not None else []
+                lines = job.read_log_tail(job.attempt.paths.torchrun_log) if job.attempt is not None else []
                 in_use = address_in_use("\n".join(lines))
                 job.feed(e.TorchrunExited(message["exit_code"], message["signal"], message["at"], in_use, lines))
             case "exited" if message["name"] == snapshot_writer.NAME:
-                self._writer.ended(message)
+                self._writer.handle_exit(message)
             case "exited":
                 self._launcher.end_setup(message)
             case "not-spawned":
@@ -184,19 +184,19 @@ class ShimLink:
                 job.shim = None
                 self._launcher.cancel()
                 self._launcher.ranks.forget()
-                logged = job.tail(self._log_file, self._log_start)
+                logged = job.read_log_tail(self._log_file, self._log_start)
                 job.feed(e.ShimLost(time.time(), tuple(map(format_for_display, logged))))
 
     def _on_standby_message(self, message: StandbyMessage) -> None:
         job = self._job
         ranks = self._launcher.ranks
-        if job.shim is None or message.get("id", job.shim.spawned) != job.shim.spawned:
+        if job.shim is None or message.get("id", job.shim.latest_spawn_id) != job.shim.latest_spawn_id:
             return  # refers to an earlier activation
         try:
             event = ranks.handle_message(job.shim, message)
         except (LaunchError, OSError) as error:
             event = e.LaunchRefused(job.failure(FailureKind.LAUNCH, error))
-        job.log.info("standbys", ready=sorted(ranks.standbys), why=message.get("error") or message["said"])
+        job.log.info("standbys", ready=sorted(ranks.ready_standby_pids), why=message.get("error") or message["said"])
         if event is not None:
             job.feed(event)
 

@@ -50,10 +50,10 @@ class SnapshotWriter:
         argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", *arguments]
         # Not in the working directory, where a file such as queue.py would shadow a standard module.
         job.shim.spawn(NAME, argv, environment, str(self._log.parent), self._log, ranks=None)
-        self._spawn_id = job.shim.spawned
+        self._spawn_id = job.shim.latest_spawn_id
         self._pid = None
 
-    def spawned(self, spawn_id: int, pid: int) -> None:
+    def handle_spawned(self, spawn_id: int, pid: int) -> None:
         """Take the shim's report that it has started a writer."""
         if spawn_id == self._spawn_id:
             self._pid = pid
@@ -66,9 +66,9 @@ class SnapshotWriter:
         self._spawn_id = None
         self._pid = None
 
-    def ended(self, exit_status: ProcessExit) -> None:
+    def handle_exit(self, exit_status: ProcessExit) -> None:
         """Report the result, which the writer has printed as a line of JSON."""
-        lines = self._job.tail(self._log)
+        lines = self._job.read_log_tail(self._log)
         if exit_status["exit_code"] == 0:
             for line in reversed(lines):
                 with contextlib.suppress(ValueError, TypeError):  # a library may print a warning at exit
@@ -95,7 +95,7 @@ class SnapshotWriter:
     @property
     def _log(self) -> Path:
         storage = self._job.storage
-        return (storage.local.path or storage.node_dir) / f"persist-{self._job.boot}-{self._number}.log"
+        return (storage.local_folder.path or storage.node_dir) / f"persist-{self._job.boot}-{self._number}.log"
 
 
 def _kill(pid: int) -> None:

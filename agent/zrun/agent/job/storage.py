@@ -31,10 +31,10 @@ class JobStorage(RunStorage):
     def __init__(self, config: JobConfig, node: str, warn: Callable[[str], None]) -> None:
         self.folder = RunFolder(Path(config.run_dir))
         self.node_dir = self.folder.node(node)
-        self.lock = self.folder.node_lock(node)
-        self.local = LocalFolder(config.job, self.node_dir)
-        super().__init__(self.folder.root, self.local.path, warn)
-        self.deletion = DeletionWatch(self.folder.root)
+        self.lock_path = self.folder.node_lock(node)
+        self.local_folder = LocalFolder(config.job, self.node_dir)
+        super().__init__(self.folder.root, self.local_folder.path, warn)
+        self.deletion_watch = DeletionWatch(self.folder.root)
 
         self._node = node
         self._hold_renewed_at: float | None = None
@@ -44,11 +44,11 @@ class JobStorage(RunStorage):
 
         try:
             self.thread.call(partial(make_folder, self.node_dir))
-            self.shim_was_here = self.thread.call(self.lock.exists)
+            self.shim_was_here = self.thread.call(self.lock_path.exists)
         except StorageStalledError:
             self.shim_was_here = True  # a new shim finds out, once the storage answers
         except OSError:
-            self.local.close(self.node_dir)
+            self.local_folder.close(self.node_dir)
             self.thread.close()
             raise
 
@@ -56,18 +56,18 @@ class JobStorage(RunStorage):
         """Recreate the attempt's directory if the script has deleted it, because the ranks and standbys write there."""
 
         def restore() -> bool:
-            if not self.deletion.is_deleted(paths.attempt_dir, time.monotonic()):
+            if not self.deletion_watch.is_deleted(paths.attempt_dir, time.monotonic()):
                 return False
             # This raises if the project around the runs is gone too: a deleted project stays deleted.
             self.folder.root.parent.parent.stat()
             make_unversioned_folder(self.folder.root)
             make_folder(paths.attempt_dir)
-            write_text(self.folder.first_rank(paths.node, paths.attempt), f"{first_rank}\n")
-            self.deletion.restore_own_log()
+            write_text(self.folder.first_rank_file(paths.node, paths.attempt), f"{first_rank}\n")
+            self.deletion_watch.restore_own_log()
             return True
 
         with contextlib.suppress(OSError):  # tried again at the next check
-            if self.deletion.is_due(time.monotonic()) and self.thread.call(restore):
+            if self.deletion_watch.is_due(time.monotonic()) and self.thread.call(restore):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
     def put_output_back(self, attempt: int) -> None:
@@ -105,6 +105,6 @@ class JobStorage(RunStorage):
 
     async def close(self) -> None:
         self.allow_requeue()
-        self.post(partial(self.local.close, self.node_dir))
+        self.post(partial(self.local_folder.close, self.node_dir))
         await self.caught_up()
         self.thread.close()

@@ -22,7 +22,7 @@ class LaunchConfig:
     environment: dict[str, str]
     ranks: list[int]
     port: int
-    shadowed: bool = False
+    workdir_shadows_stdlib: bool = False
     """Whether the working directory has a file named like a standard module."""
 
     @property
@@ -35,7 +35,7 @@ class LaunchConfig:
         - zrun has taken over a launch on one node, and makes up for that delay by skipping torchrun's slow start: yes.
         """
         spec = self.spec
-        if spec.once_per_node or spec.joins_tasks:
+        if spec.once_per_node or spec.nodes_are_srun_tasks:
             return True
         if self.plan.after_oom:
             return False
@@ -64,6 +64,6 @@ class LaunchConfig:
             return "", self.port
         return "", 0
 
-    def launched(self) -> e.Launched:
+    def make_launched_event(self) -> e.Launched:
         """Return the event that tells the node's state machine of this launch."""
         return e.Launched(self.ranks, self.advertised_port)

@@ -77,8 +77,8 @@ async def run_check(
 def _environment(check: PairCheck, spec: JobSpec, submitted_env: Mapping[str, str]) -> dict[str, str]:
     """Select the same devices and network as for the job's ranks."""
     # Launchers' variables, such as RANK, are dropped. `asked` keeps tuning variables that the job sets itself.
-    submitted_variables, _ = env.without_launchers(submitted_env)
-    job_variables, _ = env.without_launchers(spec.env, asked=True)
+    submitted_variables, _ = env.without_launcher_variables(submitted_env)
+    job_variables, _ = env.without_launcher_variables(spec.env, asked=True)
     variables = submitted_variables | job_variables
     if (selection := torchrun.device_selection(spec, submitted_env)) is not None:
         variables[torchrun.GPUS] = selection

@@ -116,7 +116,7 @@ def _torch(python: str, workdir: str) -> dict[str, Any]:
 
 
 def _system() -> dict[str, Any]:
-    return {"unavailable": syscalls.unavailable(), "exit_status": kernel_tables.reports_exit_status()}
+    return {"unavailable": syscalls.probe_rejected_calls(), "exit_status": kernel_tables.reports_exit_status()}
 
 
 def _shm() -> dict[str, Any]:

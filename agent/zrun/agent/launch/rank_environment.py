@@ -4,7 +4,7 @@ The `spec` is the job, and the `plan` is the coordinator's order for this attemp
 
     spec.torchrun is None   a job file, under `zrun launch`: the ranks get zrun's defaults
     spec.torchrun is set    a torchrun-style command, with its options there: the ranks get what torchrun would set
-    spec.joins_tasks        the tasks of `srun`, which had no launcher: each rank keeps its task's variables
+    spec.nodes_are_srun_tasks        the tasks of `srun`, which had no launcher: each rank keeps its task's variables
 """
 
 import hashlib
@@ -56,7 +56,7 @@ def environment(
     """
     variables, dropped_from_submitter = _inherit(spec, plan, paths.job, submitted)
     # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
-    job_variables, dropped_from_spec = env.without_launchers(spec.env, asked=True)
+    job_variables, dropped_from_spec = env.without_launcher_variables(spec.env, asked=True)
     variables |= {**job_variables, **secrets}
 
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
@@ -84,7 +84,7 @@ def environment(
     if spec.is_task:
         variables[env.TASK] = "1"
     # The job's command may call a launcher itself, as a shell script calls torchrun. zrun then hosts that launch.
-    if spec.may_launch:
+    if spec.may_run_own_launcher:
         variables[env.COMMAND] = describe_command(spec, plan, paths.folder, paths.job, {**submitted, **spec.env})
     return variables, sorted({*dropped_from_submitter, *dropped_from_spec})
 
@@ -132,7 +132,7 @@ def _multi_node_variables(plan: LaunchPlan) -> dict[str, str]:
     variables: dict[str, str] = {}
     if plan.nnodes > 1:
         variables[env.PEERS] = _describe_peers(plan).to_json()
-    if plan.uneven:  # the nodes have different numbers of ranks
+    if plan.has_uneven_nodes:  # the nodes have different numbers of ranks
         node_ranks = plan.ranks_of(plan.node_rank, plan.nproc)
         variables[env.NODE_RANKS] = f"{node_ranks.start}:{node_ranks.stop}"
     return variables
@@ -141,10 +141,10 @@ def _multi_node_variables(plan: LaunchPlan) -> dict[str, str]:
 def _describe_peers(plan: LaunchPlan) -> Peers:
     """Tell the ranks where all nodes serve their snapshots, and which nodes, the *siblings*, share this host."""
     nodes = [(peer.address, peer.port) for peer in plan.peers]
-    siblings = plan.siblings()
+    siblings = plan.same_host_node_ranks()
     # If all nodes have equally many ranks, a rank computes this list itself.
     sibling_ranks = []
-    if plan.uneven:
+    if plan.has_uneven_nodes:
         sibling_ranks = [rank for sibling in siblings for rank in plan.ranks_of(sibling, plan.nproc)]
     return Peers(key_for(plan.key), nodes, siblings, sibling_ranks)
 
@@ -153,12 +153,12 @@ def _inherit(
     spec: JobSpec, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
     """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
-    # `without_own` removes ZRUN_*. `without_launchers` also removes what another launcher has set, such as RANK.
+    # `without_zrun_variables` removes ZRUN_*. `without_launcher_variables` also removes what another launcher has set, such as RANK.
     if spec.torchrun is None:
-        variables, dropped = env.without_launchers(submitted)
+        variables, dropped = env.without_launcher_variables(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
-    if spec.joins_tasks:
-        return env.without_own(submitted) | _set_by_script(), []
+    if spec.nodes_are_srun_tasks:
+        return env.without_zrun_variables(submitted) | _set_by_script(), []
     return _inherit_for_torchrun(spec, spec.torchrun, plan, job, submitted), []
 
 
@@ -170,7 +170,9 @@ def _inherit_for_torchrun(
     The torchrun that zrun starts would read or overwrite some of them, such as TORCHELASTIC_RUN_ID. So those bypass it,
     as JSON in env.VARIABLES, and each rank applies them as it boots. A value of None unsets the variable.
     """
-    variables = {name: value for name, value in env.without_own(submitted).items() if name not in env.TORCHRUN}
+    variables = {
+        name: value for name, value in env.without_zrun_variables(submitted).items() if name not in env.TORCHRUN
+    }
     # torchrun reads PET_NNODES and the like as options, but these were meant for the user's torchrun.
     at_boot: dict[str, str | None] = {name: variables.pop(name) for name in list(variables) if name.startswith("PET_")}
     at_boot |= _torchrun_variables(options, plan, job)

@@ -58,5 +58,5 @@ def _memory_every(text: str) -> str:
     """Normalize the interval of snapshots to "auto", "off", a number of steps, or seconds followed by "s"."""
     if text in {"auto", "off"}:
         return text
-    steps, seconds = units.cadence(text)
+    steps, seconds = units.parse_steps_or_duration(text)
     return str(steps) if steps else f"{seconds}s"

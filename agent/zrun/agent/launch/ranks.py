@@ -44,7 +44,7 @@ class RankLauncher:
 
     The shim owns the processes. This class sends it requests, and gets the answers in `handle_message`:
 
-    1. `shim.standby` starts a process. "standby-started" enters it in `_started`.
+    1. `shim.start_standby` starts a process. "standby-started" enters it in `_started`.
     2. "standby-ready" enters it in `_ready` too. At any time, "standby-gone" removes it from both.
     3. `shim.activate` opens the rendezvous store's port, and turns all standbys into ranks or none. This class forgets
        them. The answer is "activated", or "not-activated", for example if the port is taken.
@@ -82,12 +82,12 @@ class RankLauncher:
         self._tries_left = _TRIES
 
     @property
-    def standbys(self) -> dict[int, int]:
+    def ready_standby_pids(self) -> dict[int, int]:
         """The pids of the ready standbys, by rank."""
         return dict(self._ready)
 
     @property
-    def pids(self) -> list[int]:
+    def all_standby_pids(self) -> list[int]:
         """The pids of all standbys, ready or not."""
         return [*(self._started | self._ready).values()]
 
@@ -169,7 +169,7 @@ class RankLauncher:
             len(launch.ranks),
             launch.port,
             launch.paths.torchrun_dir,
-            shadowed=launch.shadowed,
+            shadowed=launch.workdir_shadows_stdlib,
         )
         first_rank_and_count = (min(launch.ranks), len(launch.ranks))
         shim.spawn(
@@ -205,7 +205,7 @@ class RankLauncher:
             variables = local_environment(launch, rank) if is_spare else rank_variables(self._job, launch, rank)
             if launch.spec.once_per_node:  # libraries read torchrun's variables when they are imported
                 variables = as_the_command_sees(variables)
-            shim.standby(rank, argv, variables, launch.spec.workdir, self._node_dir / "standby.log")
+            shim.start_standby(rank, argv, variables, launch.spec.workdir, self._node_dir / "standby.log")
 
     def forget(self) -> None:
         """Forget all standbys, after they were dropped or their shim died."""
@@ -247,7 +247,7 @@ class RankLauncher:
         """The store is now listening, so the other nodes may learn its port."""
         launch = self._launch
         if launch is not None and launch.must_use_standbys and launch.advertised_port:
-            return launch.launched()
+            return launch.make_launched_event()
         return None
 
     def _on_failed_activation(self, shim: ShimClient, why: str) -> e.NodeEvent | None:

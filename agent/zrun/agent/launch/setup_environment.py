@@ -126,8 +126,10 @@ def take_changes(folder: Path, spec: JobSpec, secrets: Mapping[str, str]) -> Set
 
     exported = {name: value for name, value in changed.items() if name not in _SHELLS_OWN}
     # Setup cannot set or remove a launcher's variables, such as RANK. `asked` allows MPI's options, such as OMPI_MCA_*.
-    variables, _ = env.without_launchers(exported, asked=True)
-    removed, _ = env.without_launchers(dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True)
+    variables, _ = env.without_launcher_variables(exported, asked=True)
+    removed, _ = env.without_launcher_variables(
+        dict.fromkeys(before.keys() - after.keys() - _SHELLS_OWN, ""), asked=True
+    )
     return SetupEnvironment({name: _hide(text, secrets) for name, text in variables.items()}, sorted(removed), python)
 
 

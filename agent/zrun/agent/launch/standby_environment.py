@@ -57,7 +57,7 @@ def rank_variables(job: str, launch: LaunchConfig, rank: int) -> dict[str, str]:
         "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
     }
 
-    if launch.spec.joins_tasks:
+    if launch.spec.nodes_are_srun_tasks:
         # An srun task's script must not see torchrun's variables, so zrun's code gets them as JSON in one variable.
         return launch.environment | {env.PLACE: json.dumps({name: variables[name] for name in env.TORCHRUN})}
     return {name: value for name, value in (variables | _late_variables(launch)).items() if value is not None}
@@ -83,7 +83,7 @@ def _late_variables(launch: LaunchConfig) -> dict[str, str | None]:
 def rank_arguments(launch: LaunchConfig, rank: int) -> list[str]:
     """Return the rank's arguments, with `${local_rank}` replaced as torchrun would."""
     arguments = launch.spec.worker_arguments
-    if launch.spec.once_per_node or launch.spec.joins_tasks:
+    if launch.spec.once_per_node or launch.spec.nodes_are_srun_tasks:
         return arguments
     return [Template(word).safe_substitute(local_rank=rank - min(launch.ranks)) for word in arguments]
 

@@ -143,7 +143,7 @@ def store_port(spec: JobSpec, warn: Callable[[str], None]) -> int:
     """
     options = spec.torchrun  # those of a torchrun-style command; a job file has none
     # With srun's tasks, the script itself listens on the requested port, so zrun's torchrun needs another.
-    if options is None or not options.port or spec.joins_tasks:
+    if options is None or not options.port or spec.nodes_are_srun_tasks:
         return free_port()
     if is_free(options.port):
         return options.port
@@ -208,7 +208,7 @@ def create_attempt_folder(paths: AttemptPaths, ranks: list[int]) -> AttemptPaths
     try:
         make_folder(torch_dump_dir(paths.attempt_dir))
         if ranks:
-            write_text(paths.folder.first_rank(paths.node, paths.attempt), f"{min(ranks)}\n")
+            write_text(paths.folder.first_rank_file(paths.node, paths.attempt), f"{min(ranks)}\n")
     except OSError:
         paths = replace(paths, run_dir_writable=False)
 

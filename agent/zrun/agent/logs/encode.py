@@ -85,7 +85,7 @@ class LineEncoder:
             text = data.decode()
         except UnicodeDecodeError:
             return None
-        if redactor.active and redactor.finds(text):
+        if redactor.active and redactor.finds_secret_in(text):
             return None
         return _encode_text(data, text, self._prefix(at, step, batch))
 

@@ -24,11 +24,11 @@ class Position:
     offset: int = 0
     step: int | None = None
     batch: str | None = None
-    cutting: bool = False
+    is_truncating_line: bool = False
     """Whether the rest of an overlong line is being dropped."""
 
     def packed(self) -> bytes:
-        return _STREAM.pack(self.offset, self.step or 0, self.cutting, (self.batch or "").encode()[:64])
+        return _STREAM.pack(self.offset, self.step or 0, self.is_truncating_line, (self.batch or "").encode()[:64])
 
 
 class OffsetFile:
@@ -44,7 +44,7 @@ class OffsetFile:
     def position(self, stream: str) -> Position:
         return self._positions[stream]
 
-    def committed(self, inode: int) -> int | None:
+    def committed_log_size(self, inode: int) -> int | None:
         """Return the last recorded size of the log, or None if the record is for another inode."""
         recorded_inode, size = self._log
         return size if recorded_inode == inode else None

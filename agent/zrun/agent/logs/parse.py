@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 
 _LEVELS: Final = {
     "debug": "debug",
@@ -87,7 +87,7 @@ def _parse_json(text: str) -> tuple[JsonFields, str] | None:
     try:
         value = json.loads(text, parse_constant=str, parse_float=_number)
         if isinstance(value, dict):
-            clean = json.dumps(encodable(value), ensure_ascii=False)
+            clean = json.dumps(escape_surrogates(value), ensure_ascii=False)
             return _DECODER.decode(clean), clean
     except (ValueError, RecursionError):
         pass

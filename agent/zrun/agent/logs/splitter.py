@@ -17,7 +17,7 @@ from zrun.agent.logs.converted import Alert, ConvertedBlock
 from zrun.agent.logs.encode import LineEncoder
 from zrun.agent.logs.parse import ALERT_LEVELS, LogSource, ParsedLine, parse_line
 from zrun.core.strings.redact import Redactor
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 from zrun.formats.logs.marks import Mark, mark_at, split_at_messages, strip_marks
 
 _MARKER_BYTE: Final = b"\x1e"
@@ -40,16 +40,16 @@ class LineSplitter:
         self._zrun_encoder = LineEncoder(replace(place, stream="zrun"))
         self.step = step
         self.batch = batch
-        self.cutting = False
+        self.is_truncating_line = False
         """Whether the rest of an overlong line is being dropped."""
 
     @property
     def state(self) -> tuple[int | None, str | None, bool]:
-        return self.step, self.batch, self.cutting
+        return self.step, self.batch, self.is_truncating_line
 
     @state.setter
     def state(self, state: tuple[int | None, str | None, bool]) -> None:
-        self.step, self.batch, self.cutting = state
+        self.step, self.batch, self.is_truncating_line = state
 
     def follow_marks(self, marks: list[Mark]) -> None:
         """Give the following lines the step and batch of the last of these markers, if there is any."""
@@ -69,7 +69,7 @@ class LineSplitter:
         for begin, end, printed_by in self._stretches(data):
             block.newest = max(block.newest, min(at, printed_by))
             stretch = data[begin:end] if end - begin < len(data) else data
-            is_single_line = self.cutting or _MARKER_BYTE in stretch or not stretch.endswith(b"\n")
+            is_single_line = self.is_truncating_line or _MARKER_BYTE in stretch or not stretch.endswith(b"\n")
             if not is_single_line:
                 self._convert_lines(stretch, redactor, block)
                 continue
@@ -92,7 +92,7 @@ class LineSplitter:
             "d", "e"     infinity, so `convert` uses the time at which the block was read
         """
         offset = 0
-        if self.cutting:
+        if self.is_truncating_line:
             # Here and below, `find(...) + 1 or default` is the position after a newline, or the default without one.
             offset = data.find(b"\n") + 1 or len(data)
             yield 0, offset, math.inf
@@ -148,12 +148,12 @@ class LineSplitter:
             self.follow_marks(marks)
 
         is_overlong = not whole and not has_newline
-        if self.cutting:
+        if self.is_truncating_line:
             # This is more of a line that was cut. Drop it, and go on dropping unless the line ends here.
-            self.cutting = is_overlong
+            self.is_truncating_line = is_overlong
         elif text or not marks:  # keep an empty line, but not one that consists only of markers
             if is_overlong:
-                self.cutting = True
+                self.is_truncating_line = True
                 text += _CUT_NOTE % len(text)
             self._add(text, redactor, block, torn=not has_newline)
         self.follow_marks(marks)
@@ -178,20 +178,22 @@ class LineSplitter:
 
     # Progress bars, and the agent's own messages
 
-    def bar(self, data: bytes, at: float, redactor: Redactor, *, newest: float = 0.0) -> ConvertedBlock:
+    def convert_progress_bar(
+        self, data: bytes, at: float, redactor: Redactor, *, newest: float = 0.0
+    ) -> ConvertedBlock:
         """Convert only the latest update of a progress bar. `data` ends with a carriage return and has no newline."""
         block = _start_block(newest, at)
         block.newest = max(block.newest, at)
 
         text, marks = strip_marks(data)
         last_update = text.rstrip(b"\r").rpartition(b"\r")[2]
-        if last_update and not self.cutting:
+        if last_update and not self.is_truncating_line:
             # The update gets the step of the markers before it. Later markers apply only to what follows.
             _, earlier_marks = strip_marks(data[: data.rfind(last_update) + 1])
             self.follow_marks(earlier_marks)
             self._add(last_update, redactor, block, partial=True)
         self.follow_marks(marks)
-        self.cutting = False
+        self.is_truncating_line = False
         return block
 
     def encode_message(self, text: str, level: str, at: float, redactor: Redactor, newest: float) -> ConvertedBlock:
@@ -199,7 +201,7 @@ class LineSplitter:
         block = ConvertedBlock(newest=max(newest, at))
         block.parts.append(
             self._zrun_encoder.encode_line(
-                ParsedLine(level, encodable(redactor.text(text))), block.newest, self.step, self.batch
+                ParsedLine(level, escape_surrogates(redactor.text(text))), block.newest, self.step, self.batch
             )
         )
         return block
@@ -222,4 +224,4 @@ def _redact_fields(fields: str, redactor: Redactor) -> str | None:
 def _redact_truncated(redactor: Redactor, text: str) -> str:
     """Redact a line that may end in the middle of a secret. zrun's note about the cut is kept out of that search."""
     at = text.rfind(_CUT_BEGIN)
-    return redactor.cut(text) if at < 0 else redactor.cut(text[:at]) + text[at:]
+    return redactor.redact_truncated(text) if at < 0 else redactor.redact_truncated(text[:at]) + text[at:]

@@ -4,7 +4,7 @@ The shim writes these files, so no output is lost if a rank or the agent dies. D
 converted. Call `poll` frequently, and `drain` after the rank has exited.
 
 The raw output carries *markers*, which say to which step the following lines belong. LineSplitter follows them while it
-makes the JSON lines, and is `cutting` while it drops the rest of an overlong line. The *sink* is the rank's log, which
+makes the JSON lines, and is `is_truncating_line` while it drops the rest of an overlong line. The *sink* is the rank's log, which
 has a size cap.
 """
 
@@ -68,7 +68,7 @@ class Spool:
 
         position = offsets.position(place.stream)
         self._splitter = LineSplitter(place, position.step, position.batch)
-        self._splitter.cutting = position.cutting
+        self._splitter.is_truncating_line = position.is_truncating_line
         self._offset = position.offset
         self._punched = self._offset - self._offset % HOLE
         """The offset up to which the raw file's disk space has been freed."""
@@ -142,7 +142,7 @@ class Spool:
             data = data[:consumed_bytes]
         splitter_state = self._splitter.state
         if bar_bytes:
-            converted = self._splitter.bar(data, at, self._redactor(), newest=self._sink.newest)
+            converted = self._splitter.convert_progress_bar(data, at, self._redactor(), newest=self._sink.newest)
         else:
             whole = final or data.endswith(b"\n")
             converted = self._splitter.convert(data, at, self._redactor(), whole=whole, newest=self._sink.newest)
@@ -220,7 +220,7 @@ class Spool:
         splitter.follow_marks(marks)
         self._skipped_bytes += left_out
         # If the block has no newline, the jump lands inside an overlong line.
-        splitter.cutting = not end
+        splitter.is_truncating_line = not end
         self._advance(left_out)
 
     def append_message(self, text: str, level: str) -> None:
@@ -237,7 +237,9 @@ class Spool:
         self._offset += used
         splitter = self._splitter
         recorded = self._offsets.advance(
-            self._stream, Position(self._offset, splitter.step, splitter.batch, splitter.cutting), self._sink.identity
+            self._stream,
+            Position(self._offset, splitter.step, splitter.batch, splitter.is_truncating_line),
+            self._sink.identity,
         )
         freeable_bytes = (self._offset - self._punched) // HOLE * HOLE
         if freeable_bytes and recorded and self._file is not None:

@@ -84,7 +84,7 @@ class LogFile:
         self._inode = status.st_ino
         self._size = status.st_size
 
-        recorded_size = self._offsets.committed(self._inode)
+        recorded_size = self._offsets.committed_log_size(self._inode)
         if recorded_size is not None and recorded_size < self._size:
             self._cut_at(recorded_size)  # unrecorded lines from a crashed agent are converted again
 

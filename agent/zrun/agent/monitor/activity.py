@@ -56,7 +56,7 @@ class Activity:
     def may_be_dumping(self, at: float) -> bool:
         return at < self._dumping_until
 
-    def transfers(self, rank: int, family: Sequence[int], file_bytes: int, still_s: float, now: float) -> bool:
+    def poll_data_moved(self, rank: int, family: Sequence[int], file_bytes: int, still_s: float, now: float) -> bool:
         """Return whether the rank has moved data since the previous call in the same stall.
 
         `family` has the pids of the rank and its descendants, and `still_s` is the length of the stall so far.

@@ -96,7 +96,7 @@ class GrowthMonitor:
             if beat is None or not worker.pid:
                 continue
             ranks.append(LiveRank(worker.rank, worker.pid, beat.staged_bytes, beat.gpu_memory))
-            step = max(step, beat.completed)
+            step = max(step, beat.completed_step)
             if beat.phase not in {Phase.EXIT, Phase.DONE}:
                 self._in_step[worker.rank] = beat.phase in {Phase.FIRST_STEP, Phase.STEP}
 
@@ -168,5 +168,5 @@ def _to_finding(growth: Growth, step: int) -> Finding:
     """Return the finding for a growth. It has no subject, so that a leak on all nodes gives one warning."""
     evidence = {**growth.to_dict(), "left_s": growth.left_s}
     # The status and the verdict repeat the line later, when less time is left.
-    text = f"{growth.forecast()} (as of step {step})" if step else growth.forecast()
+    text = f"{growth.describe_forecast()} (as of step {step})" if step else growth.describe_forecast()
     return Finding("growth", f"{growth.resource}-grows", text, hint=growth.advice(), evidence=evidence)

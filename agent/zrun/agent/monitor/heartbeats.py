@@ -80,22 +80,22 @@ class HeartbeatMonitor:
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
 
-    def working(self) -> frozenset[int]:
+    def working_ranks(self) -> frozenset[int]:
         """Return the ranks that computed, moved data or printed when the rows were last built."""
         samples = self._samples.items()
         return frozenset(
-            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.busy_io or sample.transfers
+            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.busy_io or sample.has_moved_data
         )
 
     def any_stopped(self) -> bool:
         """Return whether a signal or a debugger had stopped a rank at the last sample."""
         return any(sample.state in ("T", "t") for sample in self._samples.values())
 
-    def ring(self, rank: int) -> list[CollectiveRecord]:
+    def recent_collectives(self, rank: int) -> list[CollectiveRecord]:
         """Return the rank's recent collectives, from the ring buffer in its heartbeat block."""
-        return self._readers[rank].ring() if rank in self._readers else []
+        return self._readers[rank].read_recent_collectives() if rank in self._readers else []
 
-    def standings(self, workers: dict[int, WorkerRecord], now: float) -> dict[int, list[GroupPosition]]:
+    def group_positions(self, workers: dict[int, WorkerRecord], now: float) -> dict[int, list[GroupPosition]]:
         """Return each stalled rank's position in its process groups, or every rank's once one has failed.
 
         The most recently used group is last. A group without recent collectives has position 0.
@@ -106,15 +106,15 @@ class HeartbeatMonitor:
         for rank, reader in self._readers.items():
             heartbeat = reader.read()
             # Skip a rank that has never entered a collective, and one that is advancing in a healthy job.
-            if not heartbeat.coll_seq or (not failed and now - moved_at(heartbeat) < STILL_S):
+            if not heartbeat.collectives_entered or (not failed and now - moved_at(heartbeat) < STILL_S):
                 continue
             group_codes = workers[rank].groups if rank in workers else set()
-            records = self.ring(rank)
+            records = self.recent_collectives(rank)
             host_positions = positions_in(records, group_codes)
             positions[rank] = list((host_positions | _device_positions(heartbeat, host_positions, records)).values())
         return positions
 
-    def waiting(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
+    def deliberate_waits(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return the kind of wait for each rank that is suspected of a hang but waits on purpose."""
         # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
         disturbed = self.activity.may_be_dumping(self._waits_checked_at)
@@ -127,7 +127,7 @@ class HeartbeatMonitor:
             # The rank's counters of progress identify its current stall.
             progress_mark = place_of(worker.heartbeat)
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
-                self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound)
+                self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound_socket_inodes)
             if wait_kind := self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed):
                 waits[worker.rank] = wait_kind
         return waits
@@ -210,12 +210,12 @@ def _device_positions(
     The host only enqueues a GPU's collectives, so the GPU's position is normally the true one. The host's stays if the
     host is blocked in a collective of that group while the GPU has not stalled.
     """
-    if not heartbeat.device:
+    if not heartbeat.device_status:
         return {}
 
     positions = {}
-    for position in heartbeat.device.positions:
-        is_host_blocked = position.group in host and host[position.group].inside
+    for position in heartbeat.device_status.positions:
+        is_host_blocked = position.group in host and host[position.group].is_inside_collective
         if position.op < len(OPS) and (heartbeat.device_stalled or not is_host_blocked):
             positions[position.group] = position_on_device(position, records)
     return positions
@@ -227,5 +227,5 @@ def moved_at(heartbeat: HeartbeatState) -> float:
         heartbeat.progress_at,
         heartbeat.coll_entered_at,
         heartbeat.coll_left_at,
-        heartbeat.device.moved_at if heartbeat.device else 0.0,
+        heartbeat.device_status.moved_at if heartbeat.device_status else 0.0,
     )

@@ -60,7 +60,9 @@ class LogSteps:
             return dict(heartbeats)
         leader = max(self._printed.values(), key=lambda printed: printed.at)
         return {
-            rank: heartbeat if heartbeat.completed else _with_printed_step(heartbeat, self._printed.get(rank, leader))
+            rank: heartbeat
+            if heartbeat.completed_step
+            else _with_printed_step(heartbeat, self._printed.get(rank, leader))
             for rank, heartbeat in heartbeats.items()
         }
 
@@ -83,8 +85,8 @@ def _with_printed_step(heartbeat: HeartbeatState, printed: _Printed) -> Heartbea
         heartbeat,
         phase=phase,
         step=printed.step,
-        completed=printed.step,
+        completed_step=printed.step,
         step_s=printed.step_s,
-        progress=heartbeat.progress + printed.changes,
+        progress_count=heartbeat.progress_count + printed.changes,
         progress_at=max(heartbeat.progress_at, printed.at),
     )

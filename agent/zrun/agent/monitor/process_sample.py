@@ -53,10 +53,10 @@ class ProcessSample:
     """The cores used in the last window."""
     busy_io: bool = False
     """Whether its I/O in the last window exceeded BUSY_IO, during a stall."""
-    transfers: bool = False
+    has_moved_data: bool = False
     """Whether it has printed or moved any notable data during a stall, even slowly (activity.py)."""
     active: bool = False
-    """Whether it `transfers`, or has started a child during the stall."""
+    """Whether it `has_moved_data`, or has started a child during the stall."""
 
     def measure(
         self, worker: WorkerRecord, now: float, still_s: float, activity: Activity, rank_pids: set[int]
@@ -77,10 +77,10 @@ class ProcessSample:
             self.cpu_s = sum(_cpu_s(pid) for pid in family)
 
             is_stalled = still_s >= STILL_S
-            self.transfers = is_stalled and activity.transfers(worker.rank, family, self.io, still_s, now)
+            self.has_moved_data = is_stalled and activity.poll_data_moved(worker.rank, family, self.io, still_s, now)
             # While the rank waits for a DataLoader, a new child may just be that loader's worker, which may be hung.
             new_child_counts = is_stalled and Flag.IN_LOADER not in worker.flags
-            self.active = self.transfers or (new_child_counts and has_new_child(descendants, now - still_s))
+            self.active = self.has_moved_data or (new_child_counts and has_new_child(descendants, now - still_s))
 
         if self.cpu_s >= self.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
             self.cpu = (self.cpu_s - self.window_start_cpu_s) / elapsed_s

@@ -27,7 +27,7 @@ def build_row(
     """Return the row of a rank. `wait_share` is the fraction of its time that it waits in collectives."""
     stopped = sample.state in ("T", "t")
     coll_at = heartbeat.coll_entered_at if heartbeat.in_collective else heartbeat.coll_left_at
-    coll_at = max(coll_at, heartbeat.device.moved_at if heartbeat.device else 0.0)
+    coll_at = max(coll_at, heartbeat.device_status.moved_at if heartbeat.device_status else 0.0)
 
     return RankRow(
         rank=worker.rank,
@@ -35,17 +35,17 @@ def build_row(
         step=heartbeat.step,
         phase=heartbeat.phase,
         batch=heartbeat.batch,
-        age_s=_age(heartbeat.progress_at, now),
+        progress_age_s=_age(heartbeat.progress_at, now),
         phase_age_s=_age(heartbeat.phase_at, now),
         step_s=heartbeat.step_s,
-        coll_seq=heartbeat.coll_seq,
+        collectives_entered=heartbeat.collectives_entered,
         coll_age_s=_age(coll_at, now),
         coll_op=heartbeat.coll_op,
-        cpu=sample.cpu,
+        cpu_cores_used=sample.cpu,
         state="T" if stopped else sample.state,
         flags=flags,
         stopped_s=sample.stopped_s,
-        meeting=Flag.MEETING in heartbeat.flags,
+        is_in_meeting=Flag.MEETING in heartbeat.flags,
         wait_share=wait_share,
     )
 
@@ -58,13 +58,13 @@ def row_without_heartbeat(worker: WorkerRecord, sample: ProcessSample) -> RankRo
         step=0,
         phase=Phase.BOOT,
         batch=None,
-        age_s=0.0,
+        progress_age_s=0.0,
         phase_age_s=0.0,
         step_s=0.0,
-        coll_seq=0,
+        collectives_entered=0,
         coll_age_s=0.0,
         coll_op="none",
-        cpu=0.0,
+        cpu_cores_used=0.0,
         state=sample.state,
         flags=RowFlag.ALIVE if worker.alive and worker.pid else RowFlag(0),
     )
@@ -84,7 +84,7 @@ def row_flags(
     flags = _basic_flags(worker, heartbeat, busy_io=busy_io)
     # An UNSEEN rank has called exec, and so has lost zrun's thread.
     is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
-    if is_observable and heartbeat.beat_at and now - heartbeat.beat_at >= BLOCKED_S:
+    if is_observable and heartbeat.watcher_ran_at and now - heartbeat.watcher_ran_at >= BLOCKED_S:
         flags |= RowFlag.GIL_HELD
     if sample.active:
         flags |= RowFlag.ACTIVE
@@ -106,7 +106,7 @@ def _basic_flags(worker: WorkerRecord, heartbeat: HeartbeatState, *, busy_io: bo
         RowFlag.IO_MOVING: busy_io,
         RowFlag.ERROR_REPORT: worker.error_report is not None,
         RowFlag.IN_LOADER: Flag.IN_LOADER in heartbeat.flags,
-        RowFlag.STEPPING: heartbeat.completed > 0,
+        RowFlag.STEPPING: heartbeat.completed_step > 0,
         RowFlag.UNSEEN: Flag.REPLACED in heartbeat.flags,
     }
     return RowFlag(sum(flag.value for flag, applies in conditions.items() if applies))

@@ -120,4 +120,4 @@ class StackActivity:
 
 def place_of(heartbeat: HeartbeatState) -> tuple[int, int, int]:
     """A value that changes with any progress."""
-    return heartbeat.progress, heartbeat.coll_seq, heartbeat.coll_done
+    return heartbeat.progress_count, heartbeat.collectives_entered, heartbeat.collectives_finished

@@ -53,9 +53,9 @@ class DumpTarget:
     """A rank to collect diagnostics from."""
 
     worker: WorkerRecord
-    dump: Path
+    dump_file: Path
     """The file to which the rank appends its stacks on the dump signal."""
-    ring: list[CollectiveRecord]
+    recent_collectives: list[CollectiveRecord]
     """Its recent collectives."""
     last_lines: list[str]
 
@@ -91,7 +91,7 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
     living = [target for target in targets if target.worker.alive and target.worker.pid]
     taken = TakenStacks()
     for target in targets:
-        if target not in living and (stack := fatal_stack(target.dump)):
+        if target not in living and (stack := fatal_stack(target.dump_file)):
             taken.own[target.worker.rank] = stack
 
     pids = [target.worker.pid for target in living]
@@ -178,13 +178,13 @@ async def stack_of(target: DumpTarget) -> str:
 
 def _is_gil_blocked(worker: WorkerRecord) -> bool:
     """Whether native code holds the rank's GIL."""
-    beat_at = worker.heartbeat.beat_at if worker.heartbeat is not None else 0.0
+    beat_at = worker.heartbeat.watcher_ran_at if worker.heartbeat is not None else 0.0
     return beat_at > 0.0 and time.monotonic() - beat_at >= BLOCKED_S
 
 
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     """Signal the rank, and return what it appends to its dump file once that has stopped growing."""
-    size_before = _size(target.dump)
+    size_before = _size(target.dump_file)
     # The watcher answers DUMP_SIGNAL with all threads' stacks, but needs the GIL for that. faulthandler answers
     # STUCK_SIGNAL without the GIL, with the stack of the interrupted thread alone.
     if not syscalls.send(proc.pid, STUCK_SIGNAL if _is_gil_blocked(target.worker) else DUMP_SIGNAL, proc.started):
@@ -196,13 +196,13 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
         if size != size_before and time.monotonic() >= grew_at + QUIET_S:
             break
         await asyncio.sleep(QUIET_S / 5)
-        if (newer := _size(target.dump)) != size:
+        if (newer := _size(target.dump_file)) != size:
             size = newer
             grew_at = time.monotonic()
 
     if size == size_before:
         return ""
-    with target.dump.open("rb") as file:
+    with target.dump_file.open("rb") as file:
         file.seek(size_before)
         return file.read().decode("utf-8", "replace")
 
@@ -259,31 +259,35 @@ def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
         "wchan": procfs.read_or_empty(procfs.PROC / f"{worker.pid}/wchan").strip() or None,
         "exit_code": worker.exit_code,
         "signal": worker.signal,
-        # The `candidate` is an exception that was seen in flight, and that the script might still have handled.
-        "last_words": worker.error_report or worker.candidate,
+        # The `in_flight_error` is an exception that was seen in flight, and that the script might still have handled.
+        "last_words": worker.error_report or worker.in_flight_error,
     }
 
     if heartbeat is not None:
         fields |= {
             "step": heartbeat.step,
-            "completed": heartbeat.completed,
+            "completed": heartbeat.completed_step,
             "phase": heartbeat.phase_name or heartbeat.phase.label,
             "batch": str(heartbeat.batch) if heartbeat.batch else None,
             "flags": str(heartbeat.flags),
             "age_s": round(now - heartbeat.progress_at, 3) if heartbeat.progress_at else None,
-            "roll_call": roll_call(worker, now),
+            "roll_call": describe_rank_position(worker, now),
         }
-    return {**fields, "collectives": [asdict(record) for record in target.ring[-MAX_COLLECTIVES:]]}
+    return {**fields, "collectives": [asdict(record) for record in target.recent_collectives[-MAX_COLLECTIVES:]]}
 
 
-def roll_call(worker: WorkerRecord, now: float) -> str:
+def describe_rank_position(worker: WorkerRecord, now: float) -> str:
     """Describe a rank's position: `rank 1: step 41, step, in all_reduce #17 for 3.2 s`."""
     heartbeat = worker.heartbeat
     if heartbeat is None:
         return f"rank {worker.rank}: not started"
-    where = f"after {heartbeat.coll_op} #{heartbeat.coll_done}" if heartbeat.coll_seq else "no collective yet"
+    where = (
+        f"after {heartbeat.coll_op} #{heartbeat.collectives_finished}"
+        if heartbeat.collectives_entered
+        else "no collective yet"
+    )
     if heartbeat.in_collective:
-        where = f"in {heartbeat.coll_op} #{heartbeat.coll_seq} for {now - heartbeat.coll_entered_at:.1f} s"
+        where = f"in {heartbeat.coll_op} #{heartbeat.collectives_entered} for {now - heartbeat.coll_entered_at:.1f} s"
     return f"rank {worker.rank}: step {heartbeat.step}, {heartbeat.phase_name or heartbeat.phase.label}, {where}"
 
 

@@ -26,11 +26,11 @@ class WaitShares:
 
     def record(self, heartbeats: Mapping[int, HeartbeatState]) -> None:
         for rank, heartbeat in heartbeats.items():
-            account = heartbeat.account
+            account = heartbeat.time_account
             if heartbeat.device_wait:
                 # The rank adds 1, because 0 means that it does not measure. A negative value means unknown.
                 self._shares[rank] = heartbeat.device_wait - 1.0 if heartbeat.device_wait > 0 else None
-            elif account is not None and account.sees & SEES_WAITS and heartbeat.coll_seq:
+            elif account is not None and account.measured_wait_flags & SEES_WAITS and heartbeat.collectives_entered:
                 # The rank times its waits on the host, and has entered at least one collective.
                 self._advance(rank, account)
 

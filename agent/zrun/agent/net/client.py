@@ -108,7 +108,7 @@ class CoordinatorClient:
         self._changed = asyncio.Event()
         self._awaited_change = asyncio.Event()
 
-        self.opened: Callable[[str], Awaitable[None]] | None = None
+        self.on_connect: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
         self.beat_s: float | None = None
         """If set, replaces the default interval between reports. It also caps the pause before a new connection."""
@@ -201,8 +201,8 @@ class CoordinatorClient:
 
     async def _exchange(self, socket: ClientConnection) -> None:
         """Send the hello, and then send and receive until either direction ends. Raises that direction's error."""
-        if self.opened is not None:
-            await self.opened(str(socket.local_address[0]))
+        if self.on_connect is not None:
+            await self.on_connect(str(socket.local_address[0]))
         await socket.send(encode_frame(self._hello()))
         self._changed.set()
 

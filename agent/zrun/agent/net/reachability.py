@@ -3,8 +3,8 @@
 A node that is cut off must stop its ranks before the coordinator gives their work to another node. This module gathers
 the evidence, and the PartitionDetector in agent/decisions/partition.py decides. The evidence is:
 
-- `quiet_s`, the time since the last contact with the coordinator;
-- the replies to pings of the *peers*, the attempt's other nodes, each of which tells its own `quiet_s`;
+- `since_contact_s`, the time since the last contact with the coordinator;
+- the replies to pings of the *peers*, the attempt's other nodes, each of which tells its own `since_contact_s`;
 - the last *joint* collective, in which the ranks of all nodes took part.
 """
 
@@ -42,17 +42,17 @@ class Reachability:
     """One agent's connectivity monitor.
 
     Each `poll` pings the peers if that is due, notes the ranks' joint collectives, and asks the PartitionDetector,
-    `reach`, about each job that has a lease. With `alone`, no other node can join and no port is opened.
+    `partition_detector`, about each job that has a lease. With `alone`, no other node can join and no port is opened.
     """
 
     def __init__(self, log: FilteringBoundLogger, *, alone: bool = False) -> None:
         self._log = log
         self._alone = alone
-        self.reach = PartitionDetector(time.monotonic())
+        self.partition_detector = PartitionDetector(time.monotonic())
         """Its `elapsed` is the clock for the times below. That clock leaves out long stalls of the agent itself."""
-        self.port = PeerPort(lambda: self.reach.quiet_s, self._answered)
+        self.port = PeerPort(lambda: self.partition_detector.since_contact_s, self._answered)
         """The UDP port that sends and answers pings."""
-        self.memory = SnapshotServer()
+        self.snapshot_server = SnapshotServer()
         """Serves this node's snapshots over TCP. It is opened here, because it has the same port number."""
         self.address = ""
 
@@ -81,7 +81,7 @@ class Reachability:
         for tries_left in reversed(range(PORT_TRIES)):
             try:
                 await self.port.open(address)
-                await self.memory.open(address, self.port.port)
+                await self.snapshot_server.open(address, self.port.port)
                 break
             except OSError as error:  # the port may be free for UDP but not for TCP; try another
                 self.port.close()
@@ -91,12 +91,12 @@ class Reachability:
     @property
     def beat_s(self) -> float | None:
         """The report interval, or None for the default."""
-        return report_interval_s(self.reach.quiet_s, self._lease_s) if self._groups else None
+        return report_interval_s(self.partition_detector.since_contact_s, self._lease_s) if self._groups else None
 
     def poll(self, states: Sequence[NodeState], lease_s: float) -> dict[str, str]:
         """Return the jobs from which this node is partitioned, with reasons. Called on every loop iteration."""
         self._lease_s = lease_s
-        self.reach.tick(time.monotonic())
+        self.partition_detector.tick(time.monotonic())
         self._observe_ranks(states)
 
         leased = [
@@ -114,17 +114,21 @@ class Reachability:
         for group in self._groups:
             # Only a SHARED lease lets ranks run on without a coordinator. For a STRICT one, the peers do not count.
             peers = group.others if group.plan.lease is Lease.SHARED else []
-            assessment = self.reach.assess(group.job, peers, lease_s, self._joint_at(group.job, group.plan.attempt))
-            if assessment.reading is Connectivity.CUT_OFF:
+            assessment = self.partition_detector.assess(
+                group.job, peers, lease_s, self._joint_at(group.job, group.plan.attempt)
+            )
+            if assessment.connectivity is Connectivity.CUT_OFF:
                 cut_off[group.job] = assessment.why
-            elif assessment.reading in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
+            elif assessment.connectivity in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
                 why_continuing = assessment.why
 
         if why_continuing and not self._coordinator_is_away:
             self._log.warning("continuing without coordinator", why=why_continuing)
         self._coordinator_is_away = bool(why_continuing)
         # DOUBT is the fraction of a lease after which the coordinator counts as silent.
-        self._was_cut_off = bool(cut_off) or (self._was_cut_off and self.reach.quiet_s >= DOUBT * lease_s)
+        self._was_cut_off = bool(cut_off) or (
+            self._was_cut_off and self.partition_detector.since_contact_s >= DOUBT * lease_s
+        )
         return cut_off
 
     def _find_lost_saves(self, states: Sequence[NodeState]) -> dict[str, str]:
@@ -132,12 +136,14 @@ class Reachability:
 
         Their ranks are killed as in a partition, which leaves the remaining time for writing their snapshot to disk.
         """
-        if not self.reach.is_leaving:
+        if not self.partition_detector.is_leaving:
             return {}
         with_snapshot = {state.job for state in states if has_snapshot(state)}
         reasons = {}
         for group in self._groups:
-            why = self.reach.describe_lost_save(group.job, group.others, self._joint_at(group.job, group.plan.attempt))
+            why = self.partition_detector.describe_lost_save(
+                group.job, group.others, self._joint_at(group.job, group.plan.attempt)
+            )
             if why and group.job in with_snapshot:
                 reasons[group.job] = why
         return reasons
@@ -151,12 +157,16 @@ class Reachability:
             # The training is over. The lease counts as just renewed, so that a final save needs no coordinator.
             return time.monotonic()
         peers = PeerGroup(state.job, plan).others if plan.lease is Lease.SHARED else []
-        return self.reach.lease_began(state.job, peers, self._lease_s, self._joint_at(state.job, plan.attempt))
+        return self.partition_detector.lease_began(
+            state.job, peers, self._lease_s, self._joint_at(state.job, plan.attempt)
+        )
 
     @property
-    def abandoned(self) -> bool:
+    def has_partition_timed_out(self) -> bool:
         """Whether a partition has lasted so long that the agent should exit."""
-        return self._was_cut_off and self.reach.quiet_s >= max(LEAVE_S, LEAVE_LEASES * self._lease_s)
+        return self._was_cut_off and self.partition_detector.since_contact_s >= max(
+            LEAVE_S, LEAVE_LEASES * self._lease_s
+        )
 
     def _observe_ranks(self, states: Sequence[NodeState]) -> None:
         """Update the progress of each current attempt's joint collectives, and forget the other attempts."""
@@ -167,16 +177,16 @@ class Reachability:
             self._joint[key] = known.get(key) or JointProgress()
             # After a failure, ranks leave their collectives with an error, which would look like progress.
             if state.doing is Doing.RUNNING:
-                self._joint[key].observe(state.record.living)
+                self._joint[key].observe(state.record.living_workers)
 
     def _joint_at(self, job: str, attempt: int) -> float:
         """Return when the attempt's ranks last made joint progress, or -inf if that is unknown."""
         return joint.at if (joint := self._joint.get((job, attempt))) else -math.inf
 
     def _ping_peers(self) -> None:
-        reach = self.reach
+        reach = self.partition_detector
         lease = self._lease_s
-        interval_s = PING_FRACTION * lease if reach.quiet_s >= DOUBT * lease else IDLE_PING_S
+        interval_s = PING_FRACTION * lease if reach.since_contact_s >= DOUBT * lease else IDLE_PING_S
         if reach.is_leaving:
             interval_s = min(interval_s, LEAVING_PING_S)
         if reach.elapsed - self._pinged_at < interval_s:
@@ -193,7 +203,10 @@ class Reachability:
         """Warn once per outage about each peer that does not reply."""
         for node in group.others:
             key = (group.job, group.plan.attempt, node)
-            if self.reach.elapsed - self._answered_at.setdefault(key, self.reach.elapsed) > PEER_WARNING_S:
+            if (
+                self.partition_detector.elapsed - self._answered_at.setdefault(key, self.partition_detector.elapsed)
+                > PEER_WARNING_S
+            ):
                 self._answered_at[key] = math.inf
                 why = "without the coordinator, this node will keep its workers only while they complete collectives"
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
@@ -202,5 +215,5 @@ class Reachability:
         """Record a peer's reply, which says that its last contact with the coordinator was `age_s` ago."""
         group = next((group for group in self._groups if group.job == job), None)
         if group is not None:
-            self._answered_at[job, group.plan.attempt, node] = self.reach.elapsed
-            self.reach.answered(job, node, age_s, self._lease_s)
+            self._answered_at[job, group.plan.attempt, node] = self.partition_detector.elapsed
+            self.partition_detector.record_peer_reply(job, node, age_s, self._lease_s)

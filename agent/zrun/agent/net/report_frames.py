@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.core.strings.text import encodable, limit_integers, shorten_strings
+from zrun.core.strings.text import escape_surrogates, limit_integers, shorten_strings
 from zrun.wire.frames import LARGEST_UP, encode
 from zrun.wire.report import Up
 
@@ -27,7 +27,7 @@ def encode_frame(message: Up) -> bytes:
 
 def _plain(message: Up) -> Any:
     """Convert a message to built-in types, without the text and integers that cannot be encoded."""
-    return limit_integers(encodable(msgspec.to_builtins(message, builtin_types=(bytes, bytearray, memoryview))))
+    return limit_integers(escape_surrogates(msgspec.to_builtins(message, builtin_types=(bytes, bytearray, memoryview))))
 
 
 def _rebuild(message: Up, plain: Any) -> Up:

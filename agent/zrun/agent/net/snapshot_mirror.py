@@ -111,7 +111,7 @@ class Mirror:
         try:
             result = await asyncio.to_thread(sync_snapshots, source, f"/proc/{shim.pid}/fd", own, self._limit, on_copy)
             if result.needs_files:
-                shim.memory(source.ranks)  # the files will exist by the next sync
+                shim.create_mirror_files(source.ranks)  # the files will exist by the next sync
         except InsufficientMemoryError as error:
             pace.lacked_memory(time.monotonic())
             self._warn_once(source, error)
@@ -121,7 +121,7 @@ class Mirror:
         except OSError as error:  # no warning: if the peer is down, the coordinator reports that
             pace.failed(error.strerror or str(error), time.monotonic())
         else:
-            pace.synced(result.step, time.monotonic())
+            pace.record_sync(result.step, time.monotonic())
 
     def _warn_once(self, source: MirrorSource, error: Exception) -> None:
         if type(error) not in self._warned:

@@ -77,7 +77,7 @@ class SnapshotCatalog:
                 if slot is not None:
                     self._known[slot.seal] = slot
                     header = slot.header
-                    name = snapshots.label(rank, kind)
+                    name = snapshots.snapshot_file_name(rank, kind)
                     copies.append(
                         PeerSnapshot(name, rank, int(header["attempt"]), int(header["step"]), slot.bytes, slot.seal)
                     )

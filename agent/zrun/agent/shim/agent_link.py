@@ -100,7 +100,7 @@ class AgentLink:
         if not data or len(self._buffer) > LARGEST_LINE:
             self.why_gone = "the agent is gone"
             return []
-        self._last_message_at = self._clock.time
+        self._last_message_at = self._clock.elapsed_s
         self._buffer += data
         *lines, self._buffer = self._buffer.split(b"\n")
         return lines
@@ -108,7 +108,7 @@ class AgentLink:
     def read_keepalives(self) -> None:
         if not os.read(self.keepalives, 4096):
             self.why_gone = "the agent is gone"
-        self._last_message_at = self._clock.time
+        self._last_message_at = self._clock.elapsed_s
 
     # Stalls
 
@@ -135,17 +135,17 @@ class AgentLink:
         return self._renewer is not None and self._renewer.active
 
     def reset_silence(self) -> None:
-        self._last_message_at = self._clock.time
+        self._last_message_at = self._clock.elapsed_s
 
     def check_stall(self) -> float:
         """Return the length of a lease that has run out, so that the ranks must be killed now, or else 0."""
         if self.awaits_acknowledgement:
-            if self._clock.time >= self._last_message_at + OUTLIVE_S:
+            if self._clock.elapsed_s >= self._last_message_at + OUTLIVE_S:
                 self.why_gone = self.why_gone or "the agent is still unresponsive"
             return 0.0
 
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
-        if self._clock.time >= self._last_message_at + self._lease_s:
+        if self._clock.elapsed_s >= self._last_message_at + self._lease_s:
             exceeded_s = self._lease_s
         return 0.0 if self.why_gone else exceeded_s
 

@@ -55,7 +55,7 @@ class ExpectedRanks:
 class ChildWatch:
     """Watches ranks and spawned processes.
 
-    The shim reaps its own children. torchrun's ranks are not among those, so `turn` looks for them below torchrun until
+    The shim reaps its own children. torchrun's ranks are not among those, so `poll_processes` looks for them below torchrun until
     all are known, and reads their exits from /proc. `reaped` is called with each child's pid just before it is reaped.
     """
 
@@ -75,7 +75,7 @@ class ChildWatch:
         return len(self._watched)
 
     @property
-    def polling(self) -> bool:
+    def needs_polling(self) -> bool:
         """Whether a process may start or exit without waking the selector."""
         return self._expecting is not None or any(watched.pidfd is None for watched in self._watched.values())
 
@@ -97,7 +97,7 @@ class ChildWatch:
         elif proc.pid not in self._watched:  # it may join one group after another
             self._watch(proc, MEMBER, rank)
 
-    def turn(self, fds: Collection[int]) -> None:
+    def poll_processes(self, fds: Collection[int]) -> None:
         """Report exits and new ranks. `fds` are the ready file descriptors."""
         self.reap()
         self._check_exits(fds)

@@ -168,7 +168,11 @@ class Leftovers:
     def _sweep_system_v(self) -> list[str]:
         removed = []
         for segment in kernel_tables.list_system_v():
-            if segment.uid != os.geteuid() or segment.attached or not self._made_by(segment.creator, segment.changed):
+            if (
+                segment.uid != os.geteuid()
+                or segment.attachment_count
+                or not self._made_by(segment.creator_pid, segment.changed_unix)
+            ):
                 continue
             if kernel_tables.remove_system_v(segment.id):
                 removed.append(f"System V shared memory {segment.id} ({format_size(segment.size)})")

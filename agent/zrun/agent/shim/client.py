@@ -142,8 +142,8 @@ class ShimClient:
         self._leased = False
         """Whether the last `share_lease` has passed a lease, so that the shim must be told when it ends."""
         self._lease_s = MAX_PAUSE_S
-        """The timeout for keepalives that `lease` has set last."""
-        self.spawned = 0
+        """The timeout for keepalives that `set_keepalive_timeout` has set last."""
+        self.latest_spawn_id = 0
         """The id of the latest spawn. Messages about earlier ones are stale."""
 
     async def start(self, job: str, boot: str, lock: Path, log: int) -> None:
@@ -178,13 +178,13 @@ class ShimClient:
         self, name: str, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path, ranks: tuple[int, int] | None
     ) -> None:
         """Start a process. With `ranks`, given as (first, count), the shim watches its children as ranks."""
-        self.spawned += 1
-        request = _spawn_request(name, self.spawned, argv, env, cwd, log)
+        self.latest_spawn_id += 1
+        request = _spawn_request(name, self.latest_spawn_id, argv, env, cwd, log)
         if ranks is not None:
             request["ranks"] = list(ranks)
         self._send(request)
 
-    def standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
+    def start_standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
         """Start a standby for `rank`. Answered by "standby-started", and then "standby-ready" or "standby-gone"."""
         self._send({"do": "standby", "rank": rank, "argv": list(argv), "env": env, "cwd": cwd, "log": str(log)})
 
@@ -198,9 +198,11 @@ class ShimClient:
             first: What to add to a standby's number to get its rank, if the standbys were numbered from 0.
 
         """
-        self.spawned += 1
+        self.latest_spawn_id += 1
         configs = {str(rank): text for rank, text in ranks.items()}
-        self._send({"do": "activate", "id": self.spawned, "ranks": configs, "host": host, "port": port, "first": first})
+        self._send(
+            {"do": "activate", "id": self.latest_spawn_id, "ranks": configs, "host": host, "port": port, "first": first}
+        )
 
     def relay_output(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
         """Have the shim create the ranks' output channels in `folder`. Call it before the ranks start."""
@@ -225,7 +227,7 @@ class ShimClient:
     def drop_standbys(self) -> None:
         self._send({"do": "drop-standbys"})
 
-    def memory(self, ranks: Sequence[int]) -> None:
+    def create_mirror_files(self, ranks: Sequence[int]) -> None:
         """Create files for mirrored snapshots of these remote ranks."""
         self._send({"do": "memory", "ranks": list(ranks)})
 
@@ -239,7 +241,7 @@ class ShimClient:
         """
         self._send({"do": "kill", "id": number, "name_strays": name_strays})
 
-    def lease(self, lease_s: float) -> None:
+    def set_keepalive_timeout(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives."""
         self._lease_s = lease_s
         # With "outlive", a shim that has killed the ranks of a stalled agent stays, and keeps their snapshots.
@@ -269,7 +271,7 @@ class ShimClient:
     async def _read(self, reader: asyncio.StreamReader) -> None:
         try:
             while line := await reader.readline():
-                self._last_message_at = self._clock.time
+                self._last_message_at = self._clock.elapsed_s
                 message = json.loads(line)
                 if message["said"] == "hello":
                     self.pid = message["pid"]
@@ -277,7 +279,7 @@ class ShimClient:
                 # The shim has killed the ranks because this agent had stalled for `stood_s`. It starts no rank until
                 # the agent acknowledges that by repeating the lease request.
                 if message["said"] == "ending" and message["stood_s"]:
-                    self.lease(self._lease_s)  # requests from now on take the kill into account
+                    self.set_keepalive_timeout(self._lease_s)  # requests from now on take the kill into account
         except (OSError, ValueError):
             pass  # reported below as "lost"
 
@@ -288,7 +290,7 @@ class ShimClient:
 
     async def _watch(self) -> None:
         """Kill an unresponsive shim, and report it lost even if its socket never closes."""
-        while self._clock.time < self._last_message_at + SHIM_TIMEOUT_S:
+        while self._clock.elapsed_s < self._last_message_at + SHIM_TIMEOUT_S:
             await asyncio.sleep(WATCH_S)
             self._clock.tick(time.monotonic())
 

@@ -44,7 +44,7 @@ def kill_until_gone(
         time.sleep(_KILL_POLL_S)
         # Stand in for the shim's main loop: note the time, and reap and report the processes that have exited.
         watch.woken_unix = time.time()
-        watch.turn(watch.all_pidfds())
+        watch.poll_processes(watch.all_pidfds())
         keep_alive()
 
 

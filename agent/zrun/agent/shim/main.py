@@ -149,7 +149,7 @@ class Shim:
         """Wait for a previous shim to release the lock. Return False if the agent goes away first."""
         waiter = LockWaiter(lock)
         while not lock.take():
-            if holder := waiter.poll(self._clock.time):
+            if holder := waiter.poll(self._clock.elapsed_s):
                 self._agent.send({"said": "waiting", "lock": str(self._lock_path), "holder": holder})
             self._poll(quick=True)
             if self._over:
@@ -159,7 +159,7 @@ class Shim:
     def _poll(self, *, quick: bool = False) -> None:
         """Run one turn of the main loop. With `quick`, wait only briefly for something to happen."""
         quick = quick or self._agent.is_renewing
-        ready = self._selector.select(QUICK_S if quick or self._watch.polling else POLL_S)
+        ready = self._selector.select(QUICK_S if quick or self._watch.needs_polling else POLL_S)
         self._watch.woken_unix = time.time()  # the exits that this turn finds are reported with this time
         for key, _ in ready:
             if key.fileobj is self._agent.control:
@@ -170,8 +170,8 @@ class Shim:
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
 
-        # `turn` reports the processes that have started or exited, through `_send_after_output`.
-        self._watch.turn([key.fd for key, _ in ready])
+        # `poll_processes` reports the processes that have started or exited, through `_send_after_output`.
+        self._watch.poll_processes([key.fd for key, _ in ready])
         # A rank that got SIGKILL first frees its memory, which is slow. Report it without waiting for the exit.
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
@@ -208,12 +208,12 @@ class Shim:
 
     def _scan(self) -> None:
         """Periodically record the job's processes and resources, so that they can be cleaned up later."""
-        if self._process_tree is None or self._clock.time < self._scanned_at + SCAN_INTERVAL_S:
+        if self._process_tree is None or self._clock.elapsed_s < self._scanned_at + SCAN_INTERVAL_S:
             return
-        self._scanned_at = self._clock.time
+        self._scanned_at = self._clock.elapsed_s
         self._process_tree.scan()
         # A process that had survived SIGKILL has exited at last, so its resources can be removed now.
-        if self._process_tree.stuck and self._process_tree.freed():
+        if self._process_tree.stuck and self._process_tree.retry_killing_stuck():
             self._agent.send({"said": "freed", **self._kill_all()})
 
     # The agent's requests
@@ -351,7 +351,7 @@ class Shim:
 
     def _reaped(self, pid: int) -> None:
         if self._process_tree is not None:
-            self._process_tree.reaped(pid)
+            self._process_tree.record_reaped(pid)
 
     def _send_after_output(self, message: ShimMessage) -> None:
         """Report a start or an exit, after copying pending output, so that the agent finds the rank's last lines."""

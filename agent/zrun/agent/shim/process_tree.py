@@ -92,7 +92,7 @@ class ProcessTree:
             with contextlib.suppress(OSError):  # the finder has other ways to find it
                 self._cgroup.enter()
 
-    def spare(self, pid: int) -> None:
+    def exempt_from_kill(self, pid: int) -> None:
         """Let a process outlive attempts until `take` adds it to one."""
         self._finder.spared.add(pid)
 
@@ -110,7 +110,7 @@ class ProcessTree:
     def uses_temp(self, folder: str) -> None:
         self._leftovers.add_temp_dir(Path(folder))
 
-    def reaped(self, pid: int) -> None:
+    def record_reaped(self, pid: int) -> None:
         """Note the start time of an orphan that the shim is reaping. It may have lived too briefly for any scan."""
         if (stat := procfs.read_stat(pid)) is not None:
             self._finder.start_times[pid] = stat.started
@@ -173,7 +173,7 @@ class ProcessTree:
             time.sleep(_STRAYS_POLL_S)
             self._keep_alive()
 
-    def freed(self) -> bool:
+    def retry_killing_stuck(self) -> bool:
         """Retry the unkillable processes and return whether any has exited."""
         before = len(self.stuck)
         kill(self.stuck)

@@ -33,7 +33,7 @@ class LeaseRenewer:
     @property
     def active(self) -> bool:
         """Whether the shim, and not the agent, is responsible for the lease now."""
-        return self._guard.is_active(self._clock.time)
+        return self._guard.is_active(self._clock.elapsed_s)
 
     def update(self, state: LeaseState) -> None:
         now = time.monotonic()
@@ -43,12 +43,12 @@ class LeaseRenewer:
 
         # The agent gives the lease's start in monotonic time, which must be converted to the guard's clock.
         lease_age_s = now - state["began"]
-        self._guard.agent_seen(self._clock.time, began=self._clock.time - lease_age_s)
+        self._guard.agent_seen(self._clock.elapsed_s, began=self._clock.elapsed_s - lease_age_s)
 
     def poll(self) -> float:
         """Renew the lease if due. Return 0 while the ranks may run, or else the seconds of the limit that ran out."""
         self._clock.tick(time.monotonic())
-        now = self._clock.time
+        now = self._clock.elapsed_s
         while self._granted:
             self._guard.renewed(self._granted.pop())
 

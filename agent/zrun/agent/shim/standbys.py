@@ -72,7 +72,7 @@ class Standbys:
 
         stat = procfs.read_stat(child.pid)
         # A spared process survives the kill at the end of an attempt.
-        self._process_tree.spare(child.pid)
+        self._process_tree.exempt_from_kill(child.pid)
         shim_end.setblocking(False)
         self._selector.register(shim_end, selectors.EVENT_READ)
         self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), shim_end, child)

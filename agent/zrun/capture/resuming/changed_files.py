@@ -21,14 +21,14 @@ class ChangedFiles:
         """Tells later attempts which files the loop has changed."""
         self.protected = ProtectedFiles(tracker)
         """In a restart, keeps those files from being lost in the set-up."""
-        self.ahead = FilesAhead(tracker)
+        self.newer_than_state = FilesAhead(tracker)
         """After a resume, keeps the loop from reading those that are newer than its state."""
         self._tracker = tracker
         tracker.listeners.insert(0, self._on_event)  # to see each file before the existing listeners can act on it
 
     def _on_event(self, event: FileEvent) -> None:
-        if self.ahead.files:
-            self.ahead.check(event)
+        if self.newer_than_state.files:
+            self.newer_than_state.check(event)
         for path, kind in event.changes():
             if self.protected.paths:
                 self.protected.before_change(path)
@@ -38,9 +38,9 @@ class ChangedFiles:
         """Read what earlier attempts have recorded, before the script runs. `attempt` is the last that has trained."""
         all_changes = (entry for entry in self._tracker.entries if entry["event"] == CHANGED)
         changes = [entry for entry in all_changes if entry["training"] == training_id]
-        self.ahead.earlier_changes = changes
+        self.newer_than_state.earlier_changes = changes
         self.protected.protect({Path(entry["path"]) for entry in changes}, attempt)
 
     def end(self) -> None:
         self.recorder.end()
-        self.ahead.end()
+        self.newer_than_state.end()

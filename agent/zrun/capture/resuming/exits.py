@@ -85,7 +85,7 @@ def _may_not_recur(error: BaseException) -> bool:
 
 
 def _is_interrupted(rank: RankContext) -> bool:
-    return training_of(rank).stops.requested() or rank.has_flag(Flag.TERM_SEEN)
+    return training_of(rank).stop_handler.requested() or rank.has_flag(Flag.TERM_SEEN)
 
 
 def _is_lost_peer(error: BaseException) -> bool:

@@ -35,7 +35,7 @@ class LoadedState:
     `compare` once the script has arrived. `release` then frees the copies.
 
     Args:
-        loop: The script's training loop. Its `state.loaded` has what was read from the save.
+        loop: The script's training loop. Its `state.loaded_state` has what was read from the save.
         components: The models and optimizers.
         followed: The script's *passes*, each of which is one iteration over a DataLoader.
         refuse: Ends the attempt.
@@ -56,13 +56,13 @@ class LoadedState:
         self._components = components
         self._passes = followed
 
-        self.generators = rng.capture()
+        self.rng_states = rng.capture()
         """The states of the global random generators, as they were loaded."""
-        self._weights = components.remember()
+        self._weights = components.record_loaded_state()
         """Checksums of the weights and copies of the buffers, to notice or undo what the epoch's start does."""
-        if not loop.state.loaded:
+        if not loop.state.loaded_state:
             raise RefusalError("the state has no variables")
-        self._stored = loop.state.loaded
+        self._stored = loop.state.loaded_state
 
         self.graph, facts = Graph.from_state_dict(self._stored["graph"])
         # Leave out the variables that the job lists in `checkpoint.transient`.
@@ -92,7 +92,7 @@ class LoadedState:
         Iterators get their saved positions only with `moves_iterators`, which is set once the loops have arrived.
         """
         # The graph refers to modules, optimizers and their tensors by name, because those are saved separately.
-        named_components = self._components.held()
+        named_components = self._components.saved_objects_by_name()
         restorer = GraphRestorer(
             self, Viewer(self._script_code, names_by_id(named_components)), named_components, final=moves_iterators
         )
@@ -109,11 +109,11 @@ class LoadedState:
     def undo_prologue(self) -> None:
         """Undo what the start of the epoch has done to the models' buffers and the random generators."""
         self._components.undo_prologue(self._weights)
-        rng.apply(self.generators)
+        rng.apply(self.rng_states)
 
     def compare(self, scopes: list[Scope]) -> None:
         """Raise RefusalError if the variables, torch's global settings or the environment differ from the saved."""
-        named_components = names_by_id(self._components.held())
+        named_components = names_by_id(self._components.saved_objects_by_name())
         comparison = GraphComparison(self.graph, self._script_code, named_components, was_edited=self.was_edited)
         if differences := comparison.compare(scopes):
             path, problem = differences[0]
@@ -126,15 +126,15 @@ class LoadedState:
     def continue_history(self) -> None:
         """Carry over which values the earlier attempts have changed, so that later saves count them as changed too."""
         history = self._state.history
-        history.changed = set(self.changed)
-        history.large.changed = set(self.facts.changed_large)
+        history.changed_paths = set(self.changed)
+        history.large_value_digests.changed = set(self.facts.changed_large)
         self._state.read_checkpoint = self.facts.read_checkpoint
 
     def release(self) -> None:
         """Free the memory of the saved copies."""
         self.graph = Graph()
         self._stored = {}
-        self._state.loaded = None
+        self._state.loaded_state = None
         self._weights.buffers.clear()
 
     # Callbacks for GraphRestorer
@@ -154,7 +154,7 @@ class LoadedState:
         `iterator` is the one that the restarted script has in its place, or MISSING if it has none yet.
         """
         loop_pass = None if iterator is MISSING else passes.pass_of(iterator)
-        if loop_pass is not None and loop_pass.restored == number:
+        if loop_pass is not None and loop_pass.saved_pass_index == number:
             return iterator
         existing = None if iterator is MISSING else iterator
         # With `serves`, the iterator would first yield placeholders for the batches that were read before the save.

@@ -29,7 +29,7 @@ def settings_among(overridden: Sequence[tuple[Node, str]], scopes: list[Scope]) 
     `scopes` has the variables of each function or module, such as `main`.
     """
     # A variable that a training loop assigns is state, and is expected to differ from its value after the set-up.
-    assigned_by_loops = {f"{scope.name}.{name}" for scope in scopes for name in scope.late}
+    assigned_by_loops = {f"{scope.name}.{name}" for scope in scopes for name in scope.loop_assigned_names}
     return [path for holder, path in overridden if _is_setting(holder, path) and path not in assigned_by_loops]
 
 

@@ -69,7 +69,7 @@ class ReentryHost(Protocol):
     def on_all_ranks(self, own: bool) -> bool:
         """Return whether `own` is true on every rank. Collective."""
 
-    def resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
+    def on_resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
         """Begin to save again, now that the script is at the top of the saved pass.
 
         `feeders` are the generators and iterators from which the step loop draws its items.
@@ -177,7 +177,7 @@ class Reentry:
             return False
         # A `while` loop has no skipper, because restoring the variables takes it to its saved pass.
         if level in self._skippers and not self._skippers[level].is_saved_pass(frame):
-            self._host.rank.progressed()  # a long skip must not look like a hang
+            self._host.rank.report_progress()  # a long skip must not look like a hang
             self._skippers[level].skip(frame, self._resume.values["step"])
             return True
 
@@ -277,7 +277,7 @@ class Reentry:
         assert self._loaded is not None
         scopes = self._nest.scopes(frame, only_live=False)
         if self._step_skipper is not None:
-            scopes += scope_of_loaders(self._step_skipper.feeding)
+            scopes += scope_of_loaders(self._step_skipper.loader_iterators)
         scopes += self._loaded.scopes_of_classes()
         if self._feeders is not None:
             scopes += self._feeders.scopes()
@@ -316,7 +316,7 @@ class Reentry:
 
         # 1. The skipping is over, so the DataLoaders deliver real batches from now on.
         host.passes.before_read = None
-        host.passes.end_serving()
+        host.passes.stop_serving_stand_ins()
 
         # 2. Restore the variables' values, and then the positions of the iterators among them.
         self._restore_variables(frame)
@@ -334,21 +334,21 @@ class Reentry:
 
         # 4. Agree with the other ranks on the outcome, put the files back, and hand over to the saving.
         loaded.continue_history()  # later saves must know which values the earlier attempts have changed
-        is_exact = self._resume.settle(differences)
+        is_exact = self._resume.agree_on_exactness(differences)
         host.files.protected.put_back(loaded.facts.logs)
-        host.logs.resumed(loaded.facts.logs)
+        host.logs.follow_after_resume(loaded.facts.logs)
         feeders = self._feeders or Feeders(frame)
         loaded.release()
         self._forget()
-        host.resumed(frame, feeders, is_exact=is_exact)
+        host.on_resumed(frame, feeders, is_exact=is_exact)
         # The calls above may have drawn random numbers, so the random generators are restored last.
-        rng.apply(loaded.generators)
+        rng.apply(loaded.rng_states)
 
     def _tolerable_differences(self) -> dict[Part, str]:
         """Return how the data order and the random generators differ. The resume may go on in spite of those."""
         differences = {}
-        if self._host.passes.other_order is not None:
-            differences[Part.SAMPLES] = self._host.passes.other_order
+        if self._host.passes.order_mismatch is not None:
+            differences[Part.SAMPLES] = self._host.passes.order_mismatch
         elif self._step_skipper is not None and self._step_skipper.has_other_item:
             differences[Part.SAMPLES] = f"the loop at {self._place} gives other items than before"
         # A risk that was reported since the load is taken to come from restoring the DataLoaders' workers.

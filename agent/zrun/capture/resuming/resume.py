@@ -34,7 +34,7 @@ class LoopResume:
         self.values: Mapping[str, Any] = {}
         """The "training" id, "attempt", "step" and "position" of the chosen state."""
         self.restored: Progress | None = None
-        self.repeats: LoopSteps | None = None
+        self.repeated_steps: LoopSteps | None = None
         """Compares the first steps after the resume with the earlier attempt. It is None at other times."""
         self._rank = rank
         self._tracker = tracker
@@ -99,13 +99,13 @@ class LoopResume:
         # The tracker now puts back those of the script's saves that the set-up has removed.
         self._tracker.resumed_elsewhere()
 
-    def settle(self, differences: Mapping[Part, str]) -> bool:
+    def agree_on_exactness(self, differences: Mapping[Part, str]) -> bool:
         """Return whether the resume is exact on all ranks. If it is not, refuse it or report a risk. Collective.
 
         `differences` has a sentence for each part, such as Part.WEIGHTS, that is not as before on this rank.
         """
         # This gathers pairs of (differences, the lowest rank that has them), in the order of those ranks.
-        gathered = self._sequence.open().distinct(differences)
+        gathered = self._sequence.open().gather_distinct(differences)
         # They are merged in reverse, so that the lowest rank's reason for each part remains.
         reasons = {Part(part): reason for of_rank, _ in reversed(gathered) for part, reason in of_rank.items()}
         if not reasons:
@@ -118,25 +118,29 @@ class LoopResume:
         return False
 
     def compare_next_steps(self, components: LoopComponents) -> None:
-        """Have the rank's verifier measure the next steps, and collect their differences in `repeats`."""
+        """Have the rank's verifier measure the next steps, and collect their differences in `repeated_steps`."""
         on_device = any(not parameter.is_cpu for parameter in components.parameters().values())
-        self.repeats = LoopSteps(self._rank, self.values["step"], self.values["attempt"], on_device=on_device)
-        verifier_of(self._rank).repeats = self.repeats
+        self.repeated_steps = LoopSteps(self._rank, self.values["step"], self.values["attempt"], on_device=on_device)
+        verifier_of(self._rank).repeated_steps_check = self.repeated_steps
 
     def check_repeated_step(self, repeats: LoopSteps, step: int) -> None:
         """Act on the comparison of a repeated step with the earlier attempt.
 
         This is collective, because if one rank draws other random numbers than before, the weights of all change.
         """
-        if not self.settle(repeats.differences):
+        if not self.agree_on_exactness(repeats.differences):
             # The difference has been reported, so all comparing ends.
-            self.repeats = None
-            verifier_of(self._rank).repeats = None
+            self.repeated_steps = None
+            verifier_of(self._rank).repeated_steps_check = None
         elif step >= repeats.last_step:
-            # The ranks have nothing more to settle. The verifier keeps `repeats`, to compare later steps' samples.
-            self.repeats = None
-            if repeats.agreed and self._rank.rank == 0:
-                steps = "1 repeated step" if repeats.agreed == 1 else f"{repeats.agreed} repeated steps"
+            # The ranks have nothing more to settle. The verifier keeps `repeated_steps_check`, to compare later steps' samples.
+            self.repeated_steps = None
+            if repeats.matching_step_count and self._rank.rank == 0:
+                steps = (
+                    "1 repeated step"
+                    if repeats.matching_step_count == 1
+                    else f"{repeats.matching_step_count} repeated steps"
+                )
                 self._rank.say(f"the loop's variables and {steps} agree with the earlier attempt")
 
     def refuse(self, declined: RefusalError) -> NoReturn:

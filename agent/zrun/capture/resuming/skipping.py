@@ -99,7 +99,7 @@ class StepLoopSkipper(Skipper):
     ) -> None:
         super().__init__(level, layers, loaded.facts.marks[-1])
         self.feeders: Feeders | None = None
-        self.feeding: list[LoopPass] = []
+        self.loader_iterators: list[LoopPass] = []
         """The DataLoader iterators from which the header reads, once they are restored.
 
         Each LoopPass stands for a whole `iter(loader)`, and so lasts for many passes of this loop.
@@ -125,12 +125,12 @@ class StepLoopSkipper(Skipper):
         The first iterator that the header reads continues the first one that was saved, and so on.
         """
         saved_indexes = self._loaded.facts.feeding
-        if loop_pass in self.feeding or len(self.feeding) >= len(saved_indexes):
+        if loop_pass in self.loader_iterators or len(self.loader_iterators) >= len(saved_indexes):
             return
         # An iterator that was made before the loop over the epochs also has stand-ins for the earlier epochs.
         self._has_spare_stand_ins |= loop_pass in self._begun_in_set_up
 
-        index = saved_indexes[len(self.feeding)]
+        index = saved_indexes[len(self.loader_iterators)]
         try:
             self._loader_passes.restore(index, self._loaded.pass_state(index), iterator, loop_pass.loader, serves=True)
         except RefusalError as refusal:
@@ -140,16 +140,16 @@ class StepLoopSkipper(Skipper):
         # The restore has given the iterator a new LoopPass.
         restored = passes.pass_of(iterator)
         assert restored is not None
-        self.feeding.append(restored)
+        self.loader_iterators.append(restored)
 
     def is_saved_pass(self, frame: FrameType) -> bool:
         sys.settrace(None)
         assert self.feeders is not None
         saved = self._loaded.facts
         integers, digest = mark_of(self.level, frame)
-        counters_agree = self.feeders.counters() == saved.counters
-        has_all_loaders = len(self.feeding) >= len(saved.feeding)
-        served_all_stand_ins = all(loop_pass.is_in_place for loop_pass in self.feeding)
+        counters_agree = self.feeders.generator_positions() == saved.counters
+        has_all_loaders = len(self.loader_iterators) >= len(saved.feeding)
+        served_all_stand_ins = all(loop_pass.is_in_place for loop_pass in self.loader_iterators)
 
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
@@ -194,8 +194,8 @@ def check_headers(skippers: Iterable[Skipper], restorer: GraphRestorer) -> None:
     """
     layers = [(skipper, layer) for skipper in skippers for layer in skipper.layers]
     for skipper, layer in layers:
-        # `misplaced` has the variable's path for each built-in iterator that is not at its saved position.
-        if (path := restorer.pairing.misplaced.get(id(layer))) is not None:
+        # `misplaced_iterator_paths` has the variable's path for each built-in iterator that is not at its saved position.
+        if (path := restorer.pairing.misplaced_iterator_paths.get(id(layer))) is not None:
             raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
         # An outer loop's iterator with a state of its own is saved only if a variable refers to it.
         is_outer_loop = not isinstance(skipper, StepLoopSkipper)

@@ -55,7 +55,7 @@ class CapturedLoop:
         """The models and optimizers."""
         self.saver: LoopSaver | None = None
         """Decides when to save. It exists while the loop is being saved."""
-        self.prologue: PrologueWatch | None = None
+        self.prologue_write_watch: PrologueWatch | None = None
         """Warns if the start of an epoch, which a resume would run again, writes a file."""
         self._rank = rank
         self._tracker = tracker
@@ -101,8 +101,8 @@ class CapturedLoop:
 
     def _check_optimizers_are_saved(self, components: LoopComponents) -> None:
         """Note a refusal if an optimizer that has stepped is not among the objects that the components save."""
-        saved_ids = set(map(id, components.held().values()))
-        stepping = optimizer_steps_of(self._rank).stepping()
+        saved_ids = set(map(id, components.saved_objects_by_name().values()))
+        stepping = optimizer_steps_of(self._rank).once_per_step_optimizers()
         if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
             # `_take_baseline`, below, raises this refusal on all ranks together.
             self.state.refusal = RefusalError("no variable leads to the optimizer")
@@ -117,7 +117,7 @@ class CapturedLoop:
         """Return the routes to the models that all ranks have, and those to the optimizers."""
         ranks = self._sequence.open()
         # Each rank finds a pair, (routes to models, routes to optimizers). `all_routes` has each different pair once.
-        all_routes = [routes for routes, _ in ranks.distinct(find_routes(self.nest.own, scopes))]
+        all_routes = [routes for routes, _ in ranks.gather_distinct(find_routes(self.nest.own, scopes))]
         models, optimizers = all_routes[0]
         models = [route for route in models if all(route in other_models for other_models, _ in all_routes)]
         if not optimizers or any(other_optimizers != optimizers for _, other_optimizers in all_routes):
@@ -136,10 +136,10 @@ class CapturedLoop:
             # need of that. Drop the other records.
             ddp_buckets.forget_early()
 
-        if problems := self._sequence.open().problems(problem):
+        if problems := self._sequence.open().gather_errors(problem):
             raise RefusalError(next(iter(problems.values())))
         assert self.components is not None
-        self.state.held = self.components.held
+        self.state.held = self.components.saved_objects_by_name
         self._sequence.saver.attach(self.components)
         return self.components
 
@@ -147,9 +147,9 @@ class CapturedLoop:
         """Create the saver, and look at the variables once, so that later saves can tell what training changes."""
         loop_saver = LoopSaver(self._rank, self._tracker, self.state, self._guard)
         self.saver = loop_saver
-        self.prologue = PrologueWatch(self._tracker, self.nest)
+        self.prologue_write_watch = PrologueWatch(self._tracker, self.nest)
         self.state.try_to_take()  # sets `state.refusal` if a variable cannot be saved
-        self.state.leave()  # drops what was taken, because the baseline itself is never saved
+        self.state.leave_safe_point()  # drops what was taken, because the baseline itself is never saved
         loop_saver.agree_on_refusal()  # raises on all ranks if any has a refusal
         return loop_saver
 
@@ -169,8 +169,8 @@ class CapturedLoop:
 
     def release(self, *, failed: bool) -> None:
         """Stop saving, and let go of the script's objects, whose memory it may need. This starts no collective."""
-        if self.prologue is not None:
-            self.prologue.end()
+        if self.prologue_write_watch is not None:
+            self.prologue_write_watch.end()
         loop_saver = self.saver
         self.saver = None
         if self.components is None:
@@ -190,7 +190,7 @@ class CapturedLoop:
         sequence.saver.policy = DiskPolicy()
         sequence.use = Use.TAKEN  # no later training may save over the loop's states
         self.state.held = dict  # a function that returns no objects
-        self.state.leave()
+        self.state.leave_safe_point()
         self.components = None
 
     def _finish_saves(self) -> None:
@@ -199,5 +199,7 @@ class CapturedLoop:
         A loop that ends for a stop, or through the script's SIGTERM handler, is not complete and may be resumed.
         """
         self._sequence.saver.finish()
-        if self._rank.rank == 0 and not (self._training.stops.requested() or script_handlers.handed_over(self._rank)):
+        if self._rank.rank == 0 and not (
+            self._training.stop_handler.requested() or script_handlers.script_owns_exit(self._rank)
+        ):
             self._sequence.cache.training_ended(framework_saved=False)

@@ -34,7 +34,7 @@ class Loaded(NamedTuple):
 class LoopComponents(TrainState):
     """The TrainState of a loop. `variables` saves the graph, and is its only part besides models and optimizers.
 
-    A resume loads it, and then runs the *prologue* again, which is the code at the start of the epoch. `remember` and
+    A resume loads it, and then runs the *prologue* again, which is the code at the start of the epoch. `record_loaded_state` and
     `undo_prologue` surround that code, so that it does not take effect twice.
     """
 
@@ -55,10 +55,10 @@ class LoopComponents(TrainState):
             raise RefusalError(f"the model is trained by {self.strategy}")
         streams = rng.RngState(rank.settings.seed, rank.rank)
         super().__init__(_alone_or_all(models), _alone_or_all(optimizers), extras={"loop": variables}, streams=streams)
-        if obstacles := self.obstacles():
+        if obstacles := self.inexact_resume_reasons():
             raise RefusalError(obstacles[0])
 
-    def held(self) -> dict[str, Any]:
+    def saved_objects_by_name(self) -> dict[str, Any]:
         """Return the objects that it saves, so that the graph can refer to them by names that a restart has too.
 
         The names have these forms: "module COMPONENT/MODULE", "optimizer NAME", a tensor's name from `_tensors`, and
@@ -92,10 +92,10 @@ class LoopComponents(TrainState):
         return tensors
 
     def _buffers(self) -> dict[str, torch.Tensor]:
-        indexes = self.indexes().items()
+        indexes = self.module_indexes().items()
         return {f"{component}/{name}": buffer for component, index in indexes for name, buffer in index.buffers.items()}
 
-    def remember(self) -> Loaded:
+    def record_loaded_state(self) -> Loaded:
         """Return what `undo_prologue` needs. Call it after a restore, and before the prologue."""
         # Called for its effect: it reshards the models, and indexes their tensors again.
         self._reindex()

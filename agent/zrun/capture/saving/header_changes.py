@@ -59,9 +59,9 @@ class HeaderChanges:
 
         for level, header in self._inner_headers().items():
             where = self._nest.levels[level].place
-            # `used` has the names that the header calls or passes to a call, as in `for batch in rollouts(model)`.
+            # `names_used_in_calls` has the names that the header calls or passes to a call, as in `for batch in rollouts(model)`.
             for model in models:
-                if model.name in header.used:
+                if model.name in header.names_used_in_calls:
                     raise RefusalError(f"the header of the loop at {where} uses {model.path}, whose weights change")
 
             # Once an outer loop is in a new iteration, this loop has begun anew, and `count` above may rightly differ.
@@ -76,6 +76,6 @@ class HeaderChanges:
 
 def _only_loops_assign(watched: Watched, header: Header) -> bool:
     """Return whether the loops assign the variable, and no function declares it global or nonlocal."""
-    is_assigned_by_loops = watched.is_late
-    is_global_or_nonlocal = watched.name in header.shared
+    is_assigned_by_loops = watched.is_assigned_by_loop
+    is_global_or_nonlocal = watched.name in header.nonlocally_assigned_names
     return is_assigned_by_loops and not is_global_or_nonlocal

@@ -53,7 +53,7 @@ class Logs:
         if may_add_log and "a" in event.buffer.mode and (path := path_of(event.buffer)) is not None:
             self._appended.add(path)
 
-    def sizes(self) -> dict[str, int]:
+    def record_and_measure(self) -> dict[str, int]:
         """Enter the logs in the ledger, and return their sizes.
 
         At most `_MAX_MEASURED` are measured. Logs that the script has emptied come first, because a restart would empty
@@ -66,13 +66,15 @@ class Logs:
                 self._known.add(path)
                 self._tracker.ledger.append(LOG, path=path)
 
-        measured = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied, path))[:_MAX_MEASURED]
+        measured = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied_paths, path))[
+            :_MAX_MEASURED
+        ]
         for buffer, path in writers.items():
             if path in measured:
                 buffer.flush()
         return {path: size for path in measured if (size := _size_of(path)) >= 0}
 
-    def resumed(self, sizes: Mapping[str, int]) -> None:
+    def follow_after_resume(self, sizes: Mapping[str, int]) -> None:
         """Follow the saved logs again, and name those that have grown since the save.
 
         They are not cut back to their saved size, because other jobs may write to them too.

@@ -48,7 +48,7 @@ class Facts:
     marks: list[Mark]
     """Identifies each loop's current iteration by its variables, such as `epoch`. The outermost loop comes first."""
     counters: list[Any]
-    """How far the generators in the step loop's header have come. See `Feeders.counters`."""
+    """How far the generators in the step loop's header have come. See `Feeders.generator_positions`."""
     feeding: list[int]
     """The indexes in "passes" of the passes from which the step loop's header reads."""
     changed: list[str]
@@ -79,10 +79,10 @@ def digest_sources(history: History) -> dict[str, int]:
 class LoopState:
     """A part of the TrainState, which calls `state_dict` and `load_state_dict`. A save goes like this:
 
-    1. At the top of the step loop's body, the *safe point*, Capture calls `reach`, which keeps the loop's frame.
+    1. At the top of the step loop's body, the *safe point*, Capture calls `enter_safe_point`, which keeps the loop's frame.
     2. If a snapshot or checkpoint follows, `state_dict` takes the state, so that the time counts towards its cost.
     3. The saver checks `refusal`. It cannot catch the error, which the saving code turns into a failed snapshot.
-    4. `leave` releases the frame and the state.
+    4. `leave_safe_point` releases the frame and the state.
     """
 
     def __init__(self, nest: Nest, followed: Passes, logs: Logs, inherited: Mapping[str, str]) -> None:
@@ -92,9 +92,9 @@ class LoopState:
         """Returns the models, the optimizers and their tensors by name. The TrainState saves those."""
         self.read_checkpoint = False
         self.refusal: RefusalError | None = None
-        self.loaded: dict[str, Any] | None = None
+        self.loaded_state: dict[str, Any] | None = None
         """The state that a restore has read. resuming/reentry.py applies it to the script."""
-        self.marks: list[Mark] = []
+        self.iteration_marks: list[Mark] = []
 
         self._nest = nest
         self._libraries = LibraryGlobals(nest.own)
@@ -114,7 +114,7 @@ class LoopState:
     def was_taken(self) -> bool:
         return self._taken is not None
 
-    def reach(self, frame: FrameType, feeders: Feeders) -> bool:
+    def enter_safe_point(self, frame: FrameType, feeders: Feeders) -> bool:
         """Note that the loop is at its safe point, and return whether the state can be taken there."""
         is_fed = bool(self._feeding(frame))
         if self._header_reads_loader and not is_fed:
@@ -126,10 +126,10 @@ class LoopState:
         self._safe_point = frame, feeders
         # Each level of the nest is one loop. They may be in different functions, so each has its depth in the stack.
         stack = self._nest.own.frames(frame)
-        self.marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
+        self.iteration_marks = [mark_of(level, stack[level.depth]) for level in self._nest.levels]
         return True
 
-    def leave(self) -> None:
+    def leave_safe_point(self) -> None:
         self._safe_point = None
         self._taken = None
 
@@ -160,7 +160,7 @@ class LoopState:
         return self._taken or {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.loaded = state
+        self.loaded_state = state
 
     def _take(self, frame: FrameType, feeders: Feeders) -> dict[str, Any]:
         """Walk the script's variables from the step loop's `frame`, check them, and build the state."""
@@ -178,20 +178,20 @@ class LoopState:
         graph = survey.run(scopes)
 
         # A resume evaluates an inner header such as `range(count)` again, so `count` must not change during that loop.
-        self._header_changes.check(self.marks, survey.watched)
+        self._header_changes.check(self.iteration_marks, survey.header_fingerprints)
         _check_optimizer_is_reached(survey, held)
-        _check_persistent_workers(survey, self.history.changed)
+        _check_persistent_workers(survey, self.history.changed_paths)
         self._libraries.check(survey.values)  # the globals of libraries are not saved, so they must not change
 
         under_way = _number_passes(feeding, survey)
         facts = Facts(
-            marks=self.marks,
-            counters=feeders.counters(),
+            marks=self.iteration_marks,
+            counters=feeders.generator_positions(),
             feeding=list(range(len(feeding))),  # they come first in `under_way`
-            changed=sorted(self.history.changed),
-            changed_large=sorted(self.history.large.changed),
+            changed=sorted(self.history.changed_paths),
+            changed_large=sorted(self.history.large_value_digests.changed),
             surroundings=current_surroundings,
-            logs=self._logs.sizes(),
+            logs=self._logs.record_and_measure(),
             sources=digest_sources(self.history),
             read_checkpoint=self.read_checkpoint,
         )
@@ -240,7 +240,7 @@ def _check_persistent_workers(survey: GraphSurvey, changed_paths: set[str]) -> N
 def _number_passes(feeding: list[LoopPass], survey: GraphSurvey) -> list[LoopPass]:
     """Return the header's passes and then the variables', and give each saved iterator the index of its pass."""
     under_way = list(feeding)
-    for node, iterator in survey.passes:
+    for node, iterator in survey.loader_iterators:
         loop_pass = passes.pass_of(iterator)
         assert loop_pass is not None
         if loop_pass not in under_way:

@@ -12,7 +12,7 @@ Mark = list[Any]
 
 
 def mark_of(level: Level, frame: FrameType) -> Mark:
-    values = level.targets(frame)
+    values = level.loop_variable_values(frame)
     return [[value for value in values if type(value) is int], digest_of_item(values)]
 
 

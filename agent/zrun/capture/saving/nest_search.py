@@ -30,7 +30,7 @@ class NestSearch:
     """Notes the loops around each `backward()`, and looks among them for the nest after each optimizer step."""
 
     def __init__(self, rank: RankContext, passes: Passes) -> None:
-        self.wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.ddp_wrappers: weakref.WeakSet[Any] = weakref.WeakSet()
         """The script's DistributedDataParallel objects."""
         self.steps_before = 0
         """How many steps the script has taken before it entered the nest."""
@@ -48,7 +48,7 @@ class NestSearch:
     def before_backward(self, innermost: FrameType) -> None:
         self._around_backward |= finding.keys_of(finding.loops_around(innermost))
         # The order of DDP's buckets must be recorded from now on, although the saving begins only later.
-        for wrapper in self.wrappers:
+        for wrapper in self.ddp_wrappers:
             ddp_buckets.record_early(wrapper)
 
     def after_step(self, innermost: FrameType) -> tuple[Nest, FrameType] | None:
@@ -79,8 +79,8 @@ class NestSearch:
 
     def _agree_on(self, outcome: list[str] | str | None) -> None:
         """Raise RefusalError unless all ranks have the same loops. `outcome` lists them, or is a refusal's reason."""
-        # `distinct` returns each different answer, with the lowest rank that gave it.
-        outcomes = [answer for answer, _ in self._rank.part(StateSequence).open().distinct(outcome)]
+        # `gather_distinct` returns each different answer, with the lowest rank that gave it.
+        outcomes = [answer for answer, _ in self._rank.part(StateSequence).open().gather_distinct(outcome)]
         if reasons := [answer for answer in outcomes if isinstance(answer, str)]:
             raise RefusalError(reasons[0])
         if len(outcomes) > 1:
@@ -94,10 +94,12 @@ class NestSearch:
         size = self._rank.world_size
         if size == 1:
             return
-        wrappers = [wrapper for wrapper in self.wrappers if dist.get_world_size(wrapper.process_group) == size]
+        wrappers = [wrapper for wrapper in self.ddp_wrappers if dist.get_world_size(wrapper.process_group) == size]
         if any(wrapper._join_config.enable for wrapper in wrappers):  # noqa: SLF001 - it has no public name
             raise RefusalError("the ranks may take different numbers of steps under Join")
-        trained = (parameter for group in optimizer_steps_of(self._rank).optimized() for parameter in group)
+        trained = (
+            parameter for group in optimizer_steps_of(self._rank).parameters_per_optimizer() for parameter in group
+        )
         mesh_sizes = (parameter.device_mesh.size() for parameter in trained if is_sharded(parameter))
         if not wrappers and size not in mesh_sizes:
             raise RefusalError("neither DDP nor fully_shard makes all ranks step together")

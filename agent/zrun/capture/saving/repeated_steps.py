@@ -40,7 +40,7 @@ class LoopSteps(RepeatedSteps):
         self.tolerances = {Part.RATES: _EXACT, Part.LOSSES: tolerance, Part.WEIGHTS: tolerance}
         self.last_step = resumed + STEPS
         self.differences: dict[Part, str] = {}
-        self.agreed = 0
+        self.matching_step_count = 0
         """The number of steps that went as before, for the message to the user."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
@@ -51,7 +51,7 @@ class LoopSteps(RepeatedSteps):
             return None
 
         # A step without a record has only its samples compared, and not its generators. That is too little to count.
-        if Part.GENERATORS in comparison.compared and not comparison.changes:
-            self.agreed += 1
+        if Part.GENERATORS in comparison.compared_parts and not comparison.changes:
+            self.matching_step_count += 1
         # At most the samples' indices differ. The base class reports that as a resume risk, as for any other script.
         return super().judge(comparison)

@@ -108,7 +108,9 @@ class _ComponentSearch(Walker):
         """Yield each module and optimizer with its route, from the variables that are `late`, or from the others."""
         for scope in scopes:
             # The walk starts at each variable, and knows it by a path. For example, {"main.trainer": "trainer"}.
-            names = {f"{scope.name}.{name}": name for name in scope.variables if (name in scope.late) == late}
+            names = {
+                f"{scope.name}.{name}": name for name in scope.variables if (name in scope.loop_assigned_names) == late
+            }
             for entry in self.walk((path, scope.variables[name]) for path, name in names.items()):
                 # `self.paths` has the objects that the walk has met before. Only an object's first route counts.
                 if issubclass(type(entry.value), (nn.Module, Optimizer)) and id(entry.value) not in self.paths:

@@ -30,10 +30,10 @@ class LoopSaver(Saver, DiskPolicy):
     """Decides when the StateSaver writes a snapshot or a checkpoint. Each step, on every rank:
 
     1. Capture asks `is_due` when the step is counted. If no save is due, it leaves out 2.
-    2. Capture traces to the safe point, and calls `arrive`.
+    2. Capture traces to the safe point, and calls `enter_safe_point`.
     3. Training ends the step with the overrides of Saver: `snapshot`, `save_requested` if a save was requested, and
        `save`.
-    4. Capture calls `depart`.
+    4. Capture calls `leave_safe_point`.
 
     A save first *takes* the state, which means that it collects the loop's variables. A rank *refuses* its state if
     they cannot be saved faithfully. All ranks then raise RefusalError, which `guard` catches.
@@ -81,7 +81,7 @@ class LoopSaver(Saver, DiskPolicy):
         sequence.use = Use.TAKEN
 
         # Each snapshot digests the script's large data. Wait until the time budget covers the slowest rank's cost.
-        (cost_s,) = self._ranks.largest([self._loop_state.history.large.cost_s])
+        (cost_s,) = self._ranks.all_reduce_max([self._loop_state.history.large_value_digests.cost_s])
         wait_s = time_to_earn(cost_s)
         if wait_s and self._rank.settings.memory_every == "auto":
             self._snapshot_delay = EverySeconds(wait_s, self._ranks.broadcast_from_rank_zero)
@@ -94,7 +94,7 @@ class LoopSaver(Saver, DiskPolicy):
         """Return whether the counted step may be saved. The answer is equal on all ranks. Collective."""
         step = self._training.step
         self._sequence.step = step
-        self._rank.boundary = step  # if the script raises later, the next attempt saves at this step
+        self._rank.last_savable_step = step  # if the script raises later, the next attempt saves at this step
         if self._training.pending_request() is not StopKind.NONE:
             return True
 
@@ -103,7 +103,7 @@ class LoopSaver(Saver, DiskPolicy):
 
         # From time to time, check whether the script has written a checkpoint of its own.
         if self._script_saves.timer.due(step):
-            has_saved = self._script_saves.look()
+            has_saved = self._script_saves.poll_for_new_save()
             self._owes_snapshot |= has_saved and self._snapshot_delay is None
 
         is_wanted = self._state_saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
@@ -117,7 +117,7 @@ class LoopSaver(Saver, DiskPolicy):
         save_at = self._rank.settings.save_at
         return save_at is not None and 0 <= save_at - self._training.step <= 1
 
-    def arrive(self, *, can_save: bool) -> None:
+    def enter_safe_point(self, *, can_save: bool) -> None:
         """Agree on whether this step can be saved, and prepare the values that describe its state. Collective."""
         self._has_arrived = not self._ranks.on_any_rank(not can_save)
         step_s = (time.monotonic() - self._started_at) / max(1, self._training.step - self._start_step)
@@ -125,20 +125,20 @@ class LoopSaver(Saver, DiskPolicy):
             "training": self._training_id,
             "attempt": self._rank.attempt,
             "step": self._training.step,
-            # `marks` has the position of each nested loop. With `step_s`, a resume weighs the cost of repeating steps.
-            "position": {"outermost": self._loop_state.marks[:1], "step_s": step_s},
+            # `iteration_marks` has the position of each nested loop. With `step_s`, a resume weighs the cost of repeating steps.
+            "position": {"outermost": self._loop_state.iteration_marks[:1], "step_s": step_s},
         }
 
-    def depart(self) -> None:
+    def leave_safe_point(self) -> None:
         """Call after the step has ended."""
         self._has_arrived = False
         self._state_saver.begin_step()
-        self._loop_state.leave()
+        self._loop_state.leave_safe_point()
 
     def agree_on_refusal(self) -> None:
         """Raise RefusalError on every rank if any has refused its state. Collective."""
         refusal = self._loop_state.refusal
-        if reasons := self._ranks.problems(None if refusal is None else refusal.reason):
+        if reasons := self._ranks.gather_errors(None if refusal is None else refusal.reason):
             raise RefusalError(next(iter(reasons.values())))
 
     # As a Saver
@@ -169,7 +169,7 @@ class LoopSaver(Saver, DiskPolicy):
             self.on_first_state = None
 
     def save_requested(self) -> None:
-        self._sequence.cache.requested(self._training.step)
+        self._sequence.cache.note_user_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - no step is known to be the last
         """Write a checkpoint if one is requested or due. Away from the safe point, leave it to a later step."""
@@ -219,7 +219,7 @@ class LoopSaver(Saver, DiskPolicy):
 
     def wants_timed_save(self) -> bool:
         """Return whether the disk has room for a timed checkpoint. Collective."""
-        return not self._ranks.on_any_rank(not self._sequence.cache.admits())
+        return not self._ranks.on_any_rank(not self._sequence.cache.check_disk_room())
 
     def has_room(self) -> bool:
         return not self._ranks.on_any_rank(self._sequence.cache.was_full)

@@ -29,7 +29,7 @@ _REPORT_S: Final = 2.0
 class ScriptSaves:
     """Answers the LoopSaver's questions about the script's saves, which the `tracker` counts.
 
-    During training, the saver calls `look` whenever the `timer` is due. In a stop, it calls `begin_stop`, and trains on
+    During training, the saver calls `poll_for_new_save` whenever the `timer` is due. In a stop, it calls `begin_stop`, and trains on
     while `is_waiting`. Once `awaited_save_has_come`, it calls `end_wait`.
 
     All ranks must act alike, so each answer is rank 0's, which `from_rank_zero` broadcasts.
@@ -45,7 +45,7 @@ class ScriptSaves:
         self._awaited_until: float | None = None
         """The Unix time until which a preemption waits for the next save."""
 
-    def look(self) -> bool:
+    def poll_for_new_save(self) -> bool:
         """Return whether the script has saved since the last look. Collective."""
         self.timer.saved()  # this only starts the timer's next interval
         count: int = self._from_rank_zero(self._tracker.finished_saves.count)
@@ -60,7 +60,7 @@ class ScriptSaves:
 
     def _end_of_next_save(self) -> float | None:
         """Return the Unix time by which the next save will have ended, or None if it is not worth waiting for."""
-        stops = training_of(self._rank).stops
+        stops = training_of(self._rank).stop_handler
         saves = self._tracker.finished_saves
         request = self._rank.stop_request()
         has_sigterm = request is not None and request.signal == signal.SIGTERM

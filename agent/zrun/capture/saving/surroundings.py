@@ -75,6 +75,6 @@ def check_threads(own: OwnCode) -> None:
             continue
         # The last frame is the function with which the thread was started. Only that one counts, because a library's
         # thread may briefly call the script's code, for example to format a log line.
-        if own.has(frames.module_of(stack[-1])):
+        if own.includes_module(frames.module_of(stack[-1])):
             place = syntax.describe_line(stack[-1].f_code.co_filename, stack[-1].f_code.co_firstlineno)
             raise RefusalError(f"another thread runs {place}")

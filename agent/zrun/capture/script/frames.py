@@ -33,7 +33,7 @@ class Scope:
     name: str
     variables: Mapping[str, Any]
     assign: Callable[[dict[str, Any]], object]
-    late: frozenset[str] = frozenset()
+    loop_assigned_names: frozenset[str] = frozenset()
     """The variables that the training loops assign. In a restarted script, they may at first be missing or differ."""
     position: int | None = None
     """For a suspended generator, the offset of its current instruction."""

@@ -38,13 +38,13 @@ class Header:
     attributes: frozenset[str]
     """The names of attributes, and constant keys such as the one in `config["steps"]`."""
     calls: frozenset[str]
-    used: frozenset[str]
+    names_used_in_calls: frozenset[str]
     """The variables and attributes that are called, passed to a call, or whose method is called."""
     generators: frozenset[str]
     """The called names that are the script's own generator functions."""
-    shuffling: frozenset[str]
+    unseeded_generators: frozenset[str]
     """The generator functions that draw from a global random generator, and do not seed it."""
-    shared: frozenset[str]
+    nonlocally_assigned_names: frozenset[str]
     """The variables that some function of the file assigns from outside their scope."""
 
     def obstacle(self, *, is_outermost: bool) -> str | None:
@@ -56,8 +56,8 @@ class Header:
             return None
         if draws := set(filter(DRAWS.fullmatch, self.calls)):
             return f"draws random numbers with {min(draws)}(); assign them to a variable first"
-        if self.shuffling:
-            return f"draws random numbers in {min(self.shuffling)}(); assign them to a variable first"
+        if self.unseeded_generators:
+            return f"draws random numbers in {min(self.unseeded_generators)}(); assign them to a variable first"
         return None
 
 
@@ -97,10 +97,10 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         variables=frozenset(variables),
         attributes=frozenset(_attributes_in(nodes) | _constant_keys_in(nodes)),
         calls=frozenset(calls),
-        used=used,
+        names_used_in_calls=used,
         generators=frozenset(function.name for function in generators),
-        shuffling=frozenset(function.name for function in generators if _shuffles(function)),
-        shared=source.shared,
+        unseeded_generators=frozenset(function.name for function in generators if _shuffles(function)),
+        nonlocally_assigned_names=source.nonlocally_assigned_names,
     )
 
 

@@ -3,7 +3,7 @@
 A resume begins the interrupted pass again, and must get the same batches. That takes two things:
 
 - The *premises*, such as a sampler's weights, have not changed since the pass began (`premises_of`).
-- A stream's counters are set back to what they were before the pass (`stream_integers_of`, then `rewind`).
+- A stream's counters are set back to what they were before the pass (`stream_integers_of`, then `restore_stream_integers`).
 """
 
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ def _contents_of_sampler(loader: Any) -> list[Any]:
 def _samplers_of(loader: Any) -> list[Any]:
     """Return the loader's samplers, followed by those that they wrap, at any depth.
 
-    None stands for an absent sampler. It stays in the list, because `rewind` matches old saves to it by position.
+    None stands for an absent sampler. It stays in the list, because `restore_stream_integers` matches old saves to it by position.
     """
     samplers = [loader.sampler, loader.batch_sampler]
     unvisited = list(samplers)
@@ -80,14 +80,14 @@ def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterato
 def stream_integers_of(loader: Any) -> list[dict[str, int]]:
     """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that.
 
-    For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list; see `rewind`.
+    For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list; see `restore_stream_integers`.
     """
     if not isinstance(loader.dataset, IterableDataset):
         return []
     return [{name: value for name, value in dict_of(loader.dataset).items() if type(value) is int}]
 
 
-def rewind(loader: Any, counters: list[dict[str, int]]) -> None:
+def restore_stream_integers(loader: Any, counters: list[dict[str, int]]) -> None:
     """Give a loader's stream the integers that it had before the saved pass began.
 
     For a loader without a stream, `counters` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.

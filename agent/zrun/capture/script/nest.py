@@ -43,7 +43,7 @@ class Level:
     def place(self) -> str:
         return syntax.describe_line(self.source.file, self.loop.lineno)
 
-    def targets(self, frame: FrameType) -> list[Any]:
+    def loop_variable_values(self, frame: FrameType) -> list[Any]:
         """Return the values that the header has assigned for the current pass."""
         if not isinstance(self.loop, ast.For):
             return []
@@ -73,9 +73,9 @@ class Nest:
         self.calls = calls
         """The current statement of each of the script's frames, except the last."""
         self._step_code: CodeType | None = None
-        """After `bind`, the code of the function that has the step loop."""
+        """After `mark_outermost_frame`, the code of the function that has the step loop."""
         self._marker: Callable[[], object] = lambda: None
-        """After `bind`, a weak reference to the `_FrameMarker` in the frame of the outermost loop."""
+        """After `mark_outermost_frame`, a weak reference to the `_FrameMarker` in the frame of the outermost loop."""
 
     @functools.cached_property
     def headers(self) -> dict[int, Header]:
@@ -97,7 +97,7 @@ class Nest:
 
     # While the script trains
 
-    def bind(self, step_frame: FrameType, on_return: Callable[[], object]) -> None:
+    def mark_outermost_frame(self, step_frame: FrameType, on_return: Callable[[], object]) -> None:
         """Mark the frame that runs the outermost loop, and call `on_return` when that frame is freed."""
         self._step_code = step_frame.f_code
         marker = _FrameMarker()

@@ -20,7 +20,7 @@ class OwnCode:
         self.package = package
         self._known: dict[str, bool] = {}
 
-    def has(self, module: str) -> bool:
+    def includes_module(self, module: str) -> bool:
         if module not in self._known:
             started = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]
             is_in_package = module.partition(".")[0] in {self.package, started} and file_of(module) is not None
@@ -33,7 +33,7 @@ class OwnCode:
         plain = (
             name for name, module in list(sys.modules.items()) if type(module) is ModuleType and module is not main
         )
-        return sorted(filter(self.has, plain))
+        return sorted(filter(self.includes_module, plain))
 
     def texts(self) -> dict[str, str]:
         """Return the text of each file, as it was when first asked for."""
@@ -52,7 +52,7 @@ class OwnCode:
 
     def frames(self, innermost: FrameType) -> list[FrameType]:
         """Return the script's frames on the stack, the outermost first."""
-        return [frame for frame in frames.callers(innermost) if self.has(frames.module_of(frame))][::-1]
+        return [frame for frame in frames.callers(innermost) if self.includes_module(frames.module_of(frame))][::-1]
 
 
 @functools.cache

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from zrun.capture.refusal import RefusalError
 from zrun.capture.script import frames
-from zrun.capture.script.loader_settings import premises_of, rewind
+from zrun.capture.script.loader_settings import premises_of, restore_stream_integers
 from zrun.capture.script.loop_pass import LoopPass, StandIns
 from zrun.capture.script.pass_replay import PassReader, replay_pass
 from zrun.core.errors import message_of
@@ -57,12 +57,12 @@ class Passes:
         self.is_on = True
         self.problem: str | None = None
         """Why the passes cannot be saved."""
-        self.other_order: str | None = None
+        self.order_mismatch: str | None = None
         """Names a restored pass that has not given the saved batch again."""
         self.before_read: Callable[[Any, LoopPass], None] | None = None
         """During a resume, it is called before each read, with the iterator and its pass."""
         self._rank = rank
-        self._guard = Guard.calling(self._fail)
+        self._guard = Guard.with_error_handler(self._fail)
         self._live_passes: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
         """The passes that are alive, in the order of their beginnings."""
         self._count = 0
@@ -86,7 +86,7 @@ class Passes:
         """Wrap `iter(loader)`, and attach a new LoopPass to the iterator."""
         loop_pass = None
         # Steps are counted from the optimizers only if no framework or Session reports them.
-        is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.child
+        is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.is_forked_child
         if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
             with self._guard:
                 reader = PassReader(self._guard, loader)
@@ -112,12 +112,12 @@ class Passes:
             self.before_read(iterator, loop_pass)
             # The callback may have replaced the iterator's pass with a restored one.
             loop_pass = pass_of(iterator) or loop_pass
-        if loop_pass.stand_ins is not None and loop_pass.stand_ins.recent:
+        if loop_pass.stand_ins is not None and loop_pass.stand_ins.recent_batches:
             self._note_read(loop_pass)
             return loop_pass.stand_ins.serve()
 
-        # After a resume, the script may still hold its own iterator, while the `successor` has the saved position.
-        source = iterator if loop_pass.successor is None else loop_pass.successor
+        # After a resume, the script may still hold its own iterator, while the `replacement_iterator` has the saved position.
+        source = iterator if loop_pass.replacement_iterator is None else loop_pass.replacement_iterator
         if loop_pass.reader is None or not self.is_on:  # a pass that has ended has no reader
             return original(source)
 
@@ -129,9 +129,9 @@ class Passes:
             loop_pass.loader = None  # with persistent workers, the loader would close a reference cycle
             raise
         # The *premises* are the loader's settings that must not change during the pass. `state_of` checks them.
-        if loop_pass.premises is None:
+        if loop_pass.fixed_loader_settings is None:
             with self._guard:
-                loop_pass.premises = premises_of(loop_pass.loader)
+                loop_pass.fixed_loader_settings = premises_of(loop_pass.loader)
         return batch
 
     def _note_read(self, loop_pass: LoopPass) -> None:
@@ -140,9 +140,9 @@ class Passes:
             self.problem = f"another thread reads the DataLoader of {type(loop_pass.loader.dataset).__name__}"
         # Frames 0 and 1 are this method and `_read`.
         stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
-        loop_pass.callers = [(frame.f_code, frame.f_lineno) for frame in stack]
-        if loop_pass.first_read is None:
-            loop_pass.first_read = current_states()
+        loop_pass.last_read_stack = [(frame.f_code, frame.f_lineno) for frame in stack]
+        if loop_pass.rng_before_first_read is None:
+            loop_pass.rng_before_first_read = current_states()
 
     def under_way(self) -> list[LoopPass]:
         """Return the passes that have not ended, in the order of their beginnings."""
@@ -160,18 +160,18 @@ class Passes:
         loader = loop_pass.loader
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
-        if loop_pass.premises is not None:
+        if loop_pass.fixed_loader_settings is not None:
             for premise, value in premises_of(loader).items():
-                if value != loop_pass.premises.get(premise):
+                if value != loop_pass.fixed_loader_settings.get(premise):
                     raise RefusalError(f"training changes {premise}")
 
         # The generators' states are converted to their stored form only at the pass's first save.
-        if isinstance(loop_pass.first_read, GlobalStates):
-            loop_pass.first_read = rng.capture(devices=False, states=loop_pass.first_read)
+        if isinstance(loop_pass.rng_before_first_read, GlobalStates):
+            loop_pass.rng_before_first_read = rng.capture(devices=False, states=loop_pass.rng_before_first_read)
         return {
             "reader": loop_pass.reader.state_dict(),
-            "first_read": loop_pass.first_read,
-            "counters": loop_pass.counters,
+            "first_read": loop_pass.rng_before_first_read,
+            "counters": loop_pass.initial_stream_integers,
         }
 
     def state_of_idle(self, loaders: Mapping[str, Any], busy: Collection[LoopPass]) -> dict[str, Any]:
@@ -201,14 +201,14 @@ class Passes:
         """Continue a pass from its `state`, and return an iterator that reads from it.
 
         That is the script's `iterator`, or a new one if `iterator` is None. With `serves`, it returns stand-ins until
-        `end_serving`. `number` is the index of this pass among the saved ones.
+        `stop_serving_stand_ins`. `number` is the index of this pass among the saved ones.
         """
         # A new iterator will do the reading, so the workers of the script's iterator are not needed.
         if iterator is not None and not loader.persistent_workers and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()
         # An IterableDataset may count its passes, as with `self.epoch += 1`, and shuffle by that count. `iter(loader)`
         # is about to run again, so set such counters back to what they were before the saved pass.
-        rewind(loader, state.get("counters", []))
+        restore_stream_integers(loader, state.get("counters", []))
 
         reader = PassReader(self._guard, loader)
         loop_pass = LoopPass(reader, loader)
@@ -220,16 +220,16 @@ class Passes:
             self._is_restoring = False
         self._check_replay(reader, loader, saved_batches=state["reader"]["batches"])
 
-        loop_pass.first_read = state["first_read"]
-        loop_pass.premises = premises_of(loader) if reader.batches else None
-        loop_pass.restored = number
+        loop_pass.rng_before_first_read = state["first_read"]
+        loop_pass.fixed_loader_settings = premises_of(loader) if reader.batches else None
+        loop_pass.saved_pass_index = number
         if serves:
             loop_pass.stand_ins = StandIns(reader.batches, recent)
 
         if iterator is None:
             iterator = successor
         elif iterator is not successor:
-            loop_pass.successor = successor
+            loop_pass.replacement_iterator = successor
         self._count += 1
         self._live_passes[self._count] = loop_pass
         vars(iterator)[_ATTRIBUTE] = loop_pass
@@ -241,8 +241,8 @@ class Passes:
         if reader.batches != saved_batches:
             raise RefusalError(f"{name} ends before its saved batch")
         if reader.difference:
-            self.other_order = f"{name} {reader.difference}"
+            self.order_mismatch = f"{name} {reader.difference}"
 
-    def end_serving(self) -> None:
+    def stop_serving_stand_ins(self) -> None:
         for loop_pass in self._live_passes.values():
             loop_pass.stand_ins = None

@@ -58,10 +58,11 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
     # Of an assignment, only the right side is examined.
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
     # In `total + train_epoch()`, Python holds the value of `total`. A resume may read another one if an earlier line of
-    # the scope assigns that variable, or if a function declares it global or nonlocal (`source.shared`).
+    # the scope assigns that variable, or if a function declares it global or nonlocal (`source.nonlocally_assigned_names`).
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
     changeable_names = (
-        syntax.stored_names(node for node in assignments if node.lineno < statement.lineno) | source.shared
+        syntax.stored_names(node for node in assignments if node.lineno < statement.lineno)
+        | source.nonlocally_assigned_names
     )
 
     for node in _operands(root):

@@ -56,7 +56,7 @@ class SourceFile:
         return frozenset(names)
 
     @functools.cached_property
-    def shared(self) -> frozenset[str]:
+    def nonlocally_assigned_names(self) -> frozenset[str]:
         """The variables that some function of the file may assign from outside their scope."""
         declarations = (node for node in ast.walk(self.tree) if isinstance(node, (ast.Global, ast.Nonlocal)))
         return frozenset(name for node in declarations for name in node.names)

@@ -38,12 +38,12 @@ class Feeders:
         self._generators: list[FrameType] = []
         self._objects: list[Any] = []
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def on_call(self, frame: FrameType) -> None:
         if frame.f_back in self._chain and frame not in self._chain:
             self._add(frame)
 
-    @dynamo.hidden
+    @dynamo.hide_from_compiler
     def _add(self, frame: FrameType) -> None:
         code = frame.f_code
         is_generator = frames.is_generator_frame(frame)
@@ -67,14 +67,16 @@ class Feeders:
             variables = frames.live_variables_of(frame)
             name = f"{frame.f_code.co_name}(generator {number})"
             assign = partial(frames.assign, frame)
-            # All these variables are `late`: the loop assigns them, so a restart's set-up may not have made them.
-            scopes.append(Scope(name, variables, assign, late=frozenset(variables), position=frame.f_lasti))
+            # All these variables are `loop_assigned_names`: the loop assigns them, so a restart's set-up may not have made them.
+            scopes.append(
+                Scope(name, variables, assign, loop_assigned_names=frozenset(variables), position=frame.f_lasti)
+            )
         if self._objects:
             objects = {f"iterator{number}": iterator for number, iterator in enumerate(self._objects)}
-            scopes.append(Scope("(header)", objects, assign=lambda _: None, late=frozenset(objects)))
+            scopes.append(Scope("(header)", objects, assign=lambda _: None, loop_assigned_names=frozenset(objects)))
         return scopes
 
-    def counters(self) -> list[Any]:
+    def generator_positions(self) -> list[Any]:
         """Return how far each suspended generator has come, as `[instruction offset, [[name, integer], ...]]`.
 
         Unlike `scopes`, it includes the variables that the generator will not read again.
@@ -141,14 +143,14 @@ class Tracer:
         self._displaced = None
         self._feeders = None
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def _on_call(self, frame: FrameType, _event: str, _argument: object) -> None:
         if os.getpid() != self._pid:  # a loader worker that was forked meanwhile
             sys.settrace(None)
         elif self._feeders is not None:
             self._feeders.on_call(frame)
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def _on_event(self, frame: FrameType, event: str, argument: Any) -> None:
         """Follow the loop's frame: through the rest of the body, through the header, and to the body's first line."""
         if event == "exception":
@@ -161,7 +163,7 @@ class Tracer:
         elif event == "line" and self._feeders is not None:
             self._end(frame)
 
-    @dynamo.hidden
+    @dynamo.hide_from_compiler
     def _end(self, frame: FrameType | None) -> None:
         feeders = None if frame is None else self._feeders
         self.disarm()
@@ -176,7 +178,7 @@ def trace_feeders(loop_frame: FrameType) -> Feeders:
     feeders = Feeders(loop_frame)
     pid = os.getpid()
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def on_call(frame: FrameType, _event: str, _argument: object) -> None:
         if os.getpid() == pid:
             feeders.on_call(frame)

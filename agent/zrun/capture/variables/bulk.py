@@ -36,10 +36,10 @@ class NotDataError(Exception):
 
 
 def is_large(container: Any) -> bool:
-    return len(container) >= _LEAST_ITEMS and weight_of(container) > _LARGE_WEIGHT
+    return len(container) >= _LEAST_ITEMS and estimate_walk_cost(container) > _LARGE_WEIGHT
 
 
-def weight_of(value: Any, depth: int = 3) -> float:
+def estimate_walk_cost(value: Any, depth: int = 3) -> float:
     """Estimate the time to walk a value, in units of the time for one number.
 
     256 characters count as one more unit, and so does each KiB of a tensor that is no parameter. A container is judged
@@ -53,7 +53,7 @@ def weight_of(value: Any, depth: int = 3) -> float:
     if not issubclass(kind, CONTAINERS) or not depth or not len(value):
         return _OBJECT_WEIGHT
     items = list(islice(dict.values(value) if issubclass(kind, dict) else value, 3))
-    return _OBJECT_WEIGHT + len(value) * sum(weight_of(item, depth - 1) for item in items) / len(items)
+    return _OBJECT_WEIGHT + len(value) * sum(estimate_walk_cost(item, depth - 1) for item in items) / len(items)
 
 
 def digest(value: Any) -> str:

@@ -42,7 +42,7 @@ def _call_of(key: Any) -> Call:
     return tuple(... if type(part) is object else part for part in parts)
 
 
-def repeat(cache: Any, calls: Iterable[Call]) -> None:
+def replay_calls(cache: Any, calls: Iterable[Call]) -> None:
     """Make these calls, so that the cache has their entries in this order."""
     for call in calls:
         separator_at = next((position for position, part in enumerate(call) if part is ...), len(call))

@@ -144,7 +144,7 @@ class GraphComparison:
         # For a DataLoader's iterator, the content is the number of the saved pass that it must continue.
         if view.kind is Kind.PASS:
             loop_pass = passes.pass_of(value)
-            return loop_pass is not None and loop_pass.restored == content and loop_pass.is_in_place
+            return loop_pass is not None and loop_pass.saved_pass_index == content and loop_pass.is_in_place
         # The content of a log is its path, which is not compared. That of a function is its line number, which an edit
         # may have changed.
         if view.kind is Kind.LOG or (view.kind is Kind.FUNCTION and self._was_edited):

@@ -22,7 +22,7 @@ from zrun.watch.objects import digests
 _INLINE_BYTES: Final = 256
 _MAX_TENSORS: Final = 16_384
 _MAX_WEIGHT: Final = 4_000_000
-"""The largest container that training may change, measured roughly in scalars (`bulk.weight_of`)."""
+"""The largest container that training may change, measured roughly in scalars (`bulk.estimate_walk_cost`)."""
 
 
 class _Block(NamedTuple):
@@ -37,7 +37,7 @@ class Contents:
     """Gives the nodes of one walk their content. An `entry` is a value with its path, such as `main.history[loss]`."""
 
     def __init__(self, history: History, saved: Graph) -> None:
-        self.is_late = False
+        self.is_in_loop_variables = False
         """The walk sets this once it comes to the values that only the training loop's own variables lead to.
 
         A restart's set-up may not create such a value, so a digest cannot stand in for it.
@@ -56,18 +56,18 @@ class Contents:
             digest = self._digest(entry.path, value)
         except bulk.NotDataError:
             digest = None
-        if digest is None and bulk.weight_of(value) > _MAX_WEIGHT:
+        if digest is None and bulk.estimate_walk_cost(value) > _MAX_WEIGHT:
             raise refuse_value(entry.path, "is too large to save, and training may change it")
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
         """Return the digest of a large value that equals its baseline, or None if the value must be saved."""
-        large = self._history.large
+        large = self._history.large_value_digests
         if self._history.has_baseline:
-            return None if self.is_late else large.if_unchanged(path, value)
+            return None if self.is_in_loop_variables else large.if_unchanged(path, value)
 
         # This walk is the baseline. Its graph is never stored, so an empty digest will do.
-        if not self.is_late:
+        if not self.is_in_loop_variables:
             large.begin(path, value)
         return ""
 
@@ -110,7 +110,7 @@ class Contents:
             digest = bulk.digest(bulk.rows_of(entry.value))
         except bulk.NotDataError:
             raise refuse_value(entry.path, "holds objects that keep their state in native code") from None
-        if not self.is_late and self._history.has_changed(f"{entry.path} (rows)", digest):
+        if not self.is_in_loop_variables and self._history.has_changed(f"{entry.path} (rows)", digest):
             raise refuse_value(entry.path, f"is a {type(entry.value).__name__} that training changes")
         return digest
 

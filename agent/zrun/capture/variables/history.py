@@ -38,13 +38,13 @@ class History:
     clocks: readings.VariableClocks
     """Tells which variables hold a reading of a clock, such as `start = time.time()`."""
     has_baseline: bool = False
-    large: Digests = field(default_factory=Digests)
+    large_value_digests: Digests = field(default_factory=Digests)
     """The digests of large values at the baseline. A save omits those that still match."""
-    first: dict[str, Any] = field(default_factory=dict)
+    baseline_values: dict[str, Any] = field(default_factory=dict)
     """The immutable values at the baseline by path, and digests of what small lists and tensors held."""
-    changed: set[str] = field(default_factory=set)
+    changed_paths: set[str] = field(default_factory=set)
     """The paths of the values that training has changed, in any attempt."""
-    scopes: set[str] = field(default_factory=set)
+    baseline_scope_names: set[str] = field(default_factory=set)
     """The names of the frames, modules and classes at the baseline."""
     _fixed: dict[str, _Fixed] = field(default_factory=dict)
     """The values at the baseline that a resume could not make, by path."""
@@ -55,15 +55,15 @@ class History:
         return cls(own, readings.VariableClocks(own))
 
     def note(self, path: str, atom: Any) -> None:
-        """Remember an immutable value at the baseline. In later surveys, add its path to `changed` if it differs."""
+        """Remember an immutable value at the baseline. In later surveys, add its path to `changed_paths` if it differs."""
         if not self.has_baseline:
-            self.first[path] = atom
-        elif not atoms.is_same(self.first.get(path, MISSING), atom):
-            self.changed.add(path)
+            self.baseline_values[path] = atom
+        elif not atoms.is_same(self.baseline_values.get(path, MISSING), atom):
+            self.changed_paths.add(path)
 
     def has_changed(self, key: str, summary: Any) -> bool:
-        """Return whether `summary` differs from the first one given for `key`. This adds nothing to `changed`."""
-        first_summary = self.first.setdefault(key, summary)
+        """Return whether `summary` differs from the first one given for `key`. This adds nothing to `changed_paths`."""
+        first_summary = self.baseline_values.setdefault(key, summary)
         return bool(first_summary != summary)
 
     def check_can_be_made(self, path: str, value: Any, view: View, *, is_late: bool) -> None:

@@ -24,7 +24,7 @@ from zrun.capture.script.own_code import OwnCode
 from zrun.capture.variables.views.services import is_plain_library, is_service
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.data.object_access import dict_of, items_of
-from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, is_generator
+from zrun.state.data.walker import CONTAINERS, FUNCTIONS, Found, Walker, is_random_generator
 from zrun.watch.objects import digests
 from zrun.watch.objects.digests import SCALARS
 
@@ -116,7 +116,7 @@ class LibraryGlobals:
         for name, module in list(sys.modules.items()):
             package = name.partition(".")[0]
             # Skip the packages that the script's source never mentions, and the script's own modules.
-            if package not in self._own.words or self._own.has(name):
+            if package not in self._own.words or self._own.includes_module(name):
                 continue
             members = dict(dict_of(module))
             if is_plain_library(name):
@@ -156,4 +156,9 @@ def _holds_data(kind: type) -> bool:
 def _is_numerical(value: Any) -> bool:
     if not _is_data(value):
         return False
-    return digests.is_dense(value) or digests.is_array(value) or is_generator(value) or type(value) is itertools.count
+    return (
+        digests.is_dense(value)
+        or digests.is_array(value)
+        or is_random_generator(value)
+        or type(value) is itertools.count
+    )

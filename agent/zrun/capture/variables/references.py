@@ -62,7 +62,11 @@ class NodeLinker:
     def note_class(self, kind: type) -> None:
         """Add a class and its bases to `classes`, as far as the script has defined them."""
         for base in kind.__mro__:
-            if base not in self.classes and self._history.own.has(str(base.__module__)) and not issubclass(base, Enum):
+            if (
+                base not in self.classes
+                and self._history.own.includes_module(str(base.__module__))
+                and not issubclass(base, Enum)
+            ):
                 self.classes[base] = None
 
     def link_items(self, node: Node, view: View) -> list[tuple[Any, Any]]:
@@ -125,7 +129,7 @@ class NodeLinker:
         reference = self.reference(value)
         if not graph.is_node(reference):
             self._history.note(path, reference)
-        elif path in self._history.first:
+        elif path in self._history.baseline_values:
             # The place held an atom at the baseline, such as None, and holds an object now.
-            self._history.changed.add(path)
+            self._history.changed_paths.add(path)
         return reference

@@ -55,7 +55,7 @@ class GraphSurvey(Walker):
     def __init__(self, history: History, held: Mapping[int, str], names: Collection[str]) -> None:
         super().__init__()
         self.graph = Graph()
-        self.passes: list[tuple[Node, Any]] = []
+        self.loader_iterators: list[tuple[Node, Any]] = []
         """The node of each DataLoader's iterator, with that iterator. The caller gives these nodes their content."""
         self.loaders: dict[int, Any] = {}
         """The DataLoaders, by the index of their node."""
@@ -71,7 +71,7 @@ class GraphSurvey(Walker):
         """What `items` and `members` will tell the Walker about each value, by the value's id."""
 
         watched = WatchedValues(names, held)
-        self.watched = watched.fingerprints
+        self.header_fingerprints = watched.fingerprints
         """The fingerprint of each value that a loop's header may use."""
         self._linker = NodeLinker(self.graph.nodes, history, watched)
         """Reserves a node for each object at the first reference to it."""
@@ -90,13 +90,13 @@ class GraphSurvey(Walker):
         early: list[tuple[str, Any]] = []
         late: list[tuple[str, Any]] = []
         for scope in scopes:
-            is_new = history.has_baseline and scope.name not in history.scopes
+            is_new = history.has_baseline and scope.name not in history.baseline_scope_names
             for name, value in self._add_scope(scope).items():
-                roots = late if is_new or name in scope.late else early
+                roots = late if is_new or name in scope.loop_assigned_names else early
                 roots.append((f"{scope.name}.{name}", value))
 
         self._follow(early)
-        self._contents.is_late = True
+        self._contents.is_in_loop_variables = True
         self._follow(late)
         self._follow_classes()
         self.graph.modules = [name for name in history.own.modules() if name in self.graph.scopes]
@@ -106,7 +106,7 @@ class GraphSurvey(Walker):
             self._contents.link_memory()
         else:
             history.has_baseline = True
-            history.scopes = set(self.graph.scopes)
+            history.baseline_scope_names = set(self.graph.scopes)
         return self.graph
 
     def _record_shared_parts(self) -> None:
@@ -128,8 +128,8 @@ class GraphSurvey(Walker):
             if not self.graph.nodes[index]:
                 self._add(entry, index)
         if not self.is_complete:
-            # `cut` has the paths at which the Walker has reached its limits.
-            raise refuse_value(next(reversed(self.cut)), "is one of too many objects to save")
+            # `partly_examined_values` has the paths at which the Walker has reached its limits.
+            raise refuse_value(next(reversed(self.partly_examined_values)), "is one of too many objects to save")
 
     def _follow_classes(self) -> None:
         """Add a scope for each of the script's classes that the walk has met, since class attributes can change too."""
@@ -174,10 +174,10 @@ class GraphSurvey(Walker):
         if view.kind is Kind.OBJECT:
             self._note_object(node, index, value)
         elif view.kind is Kind.PASS:  # a DataLoader's iterator
-            self.passes.append((node, value))
+            self.loader_iterators.append((node, value))
 
         # Refuse a value that a resume could not create again, such as a closure that the training has made.
-        self._history.check_can_be_made(entry.path, value, view, is_late=self._contents.is_late)
+        self._history.check_can_be_made(entry.path, value, view, is_late=self._contents.is_in_loop_variables)
         self._link(entry, node, view)
         if view.kind is Kind.LIST:
             # Let the history see whether training changes the list's atoms. Its other items have their own nodes.

@@ -22,7 +22,7 @@ class Watched(NamedTuple):
     path: str
     name: str
     is_variable: bool
-    is_late: bool
+    is_assigned_by_loop: bool
     """It is a variable that the training loops assign."""
 
 
@@ -41,7 +41,7 @@ class WatchedValues(Walker):
     def add(self, path: str, name: str, value: Any, owner: Any) -> None:
         """Fingerprint a value that has one of the `names`. The `owner` of a variable is its Scope."""
         is_variable = type(owner) is Scope
-        place = Watched(path, name, is_variable, is_variable and name in owner.late)
+        place = Watched(path, name, is_variable, is_variable and name in owner.loop_assigned_names)
         self.fingerprints[place] = self.fingerprint(value, _WATCHED_ITEMS, nesting=1)
 
     def of_object(self, value: Any, *_: Any) -> str | None:

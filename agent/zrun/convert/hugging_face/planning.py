@@ -23,7 +23,7 @@ def plan_files(saved: StateDicts, component: str, module: str, config_path: str 
 
     `module` is the user's choice of a part of the component, or "". Raises ZrunError.
     """
-    info = saved.info(component)
+    info = saved.model_description(component)
     inner_models = info.get("inner_models", {})
     if inner_models and not module:
         module = _choose_module(component, inner_models)

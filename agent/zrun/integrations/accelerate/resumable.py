@@ -165,7 +165,9 @@ class Resumable:
 
         is_epoch_done = self._batches_done >= (length_of(loader) or math.inf)
         position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batches_done]
-        self._sealed.saved(folder, self.step, position, writer=self._folders.is_writer(), started_at=started_at)
+        self._sealed.seal_and_report(
+            folder, self.step, position, writer=self._folders.is_writer(), started_at=started_at
+        )
         try:
             self._folders.prune()
         except OSError as error:
@@ -191,12 +193,12 @@ class Resumable:
 
         self._warn_if_inexact(loader)
         # Tell the agent from which step and checkpoint this attempt continues.
-        sealed.note(chosen, self.step, total)
+        sealed.report_resume_step(chosen, self.step, total)
         self._track(lambda steps: steps.on_train_begin(self.step, total, Script.PLAIN))
 
     def _warn_if_inexact(self, loader: Any) -> None:
         # With `rng: derived`, zrun seeds each epoch's shuffle, which is therefore the same after a resume.
-        if not self._sealed.derived:
+        if not self._sealed.uses_derived_seeds:
             self._sealed.warn(
                 "with rng: stream, Accelerate does not restore the order of a shuffled epoch; use rng: derived"
             )

@@ -47,7 +47,9 @@ class StepFolders:
         if settings.resume == "never":
             return Selection(None)
 
-        candidates = reads.insist(self.root, lambda: list_steps(self.root, _FOLDER_NAME))  # retries a failed read
+        candidates = reads.read_or_fail_attempt(
+            self.root, lambda: list_steps(self.root, _FOLDER_NAME)
+        )  # retries a failed read
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self.root, _START_OVER_HINT)
         # Under zrun, only this job's checkpoints count. Without zrun there is no job, so any in the folder will do.

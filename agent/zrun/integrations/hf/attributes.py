@@ -21,7 +21,7 @@ class TrainerAttributes:
         self._managed = managed
         self.state: AttributeState | None = None
         """The loop sets this when it collects the parts of the training, just before `on_train_begin`."""
-        self.loaded = LoadedAttributes()
+        self.loaded_attributes = LoadedAttributes()
         """The attributes that Trainer has set from its own checkpoint, which zrun's state must then include."""
 
     def around_load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -30,7 +30,7 @@ class TrainerAttributes:
         lacks_checkpoint = bool(arguments) and arguments[0] is None  # transformers 4 also calls them without one
         if not self._managed.active or lacks_checkpoint:
             return original(*args, **kwargs)
-        with self.loaded.watching(partial(parts.find_attributes, self._trainer), self._managed.guard):
+        with self.loaded_attributes.watching(partial(parts.find_attributes, self._trainer), self._managed.guard):
             return original(*args, **kwargs)
 
     def training_began(self) -> None:

@@ -176,7 +176,7 @@ class ZrunCallback(train_call.ResumingCallback):
         for text in checkpoints.resume_warnings(args, trainer.train_dataset):
             sealed.warn(text)
         # Tell the agent from which step and checkpoint this attempt continues.
-        sealed.note(self._chosen, state.global_step, state.max_steps)
+        sealed.report_resume_step(self._chosen, state.global_step, state.max_steps)
         self._restore_logged(trainer, facts)
 
     def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
@@ -215,7 +215,7 @@ class ZrunCallback(train_call.ResumingCallback):
         if self._has_running_loss():
             running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
         writes_seal = args.should_save and not getattr(args, "save_only_model", False)
-        self._sealed.saved(
+        self._sealed.seal_and_report(
             folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_started_at
         )
 

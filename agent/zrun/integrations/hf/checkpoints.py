@@ -37,7 +37,7 @@ _SCHEDULER_FILES: Final = ("scheduler.pt", "global_step*")
 
 def list_checkpoints(output: Path) -> list[Candidate]:
     """List the checkpoints, newest first. Raises UnreadableError if the storage fails, and again on a retry."""
-    return reads.insist(output, lambda: list_steps(output, _NAME))
+    return reads.read_or_fail_attempt(output, lambda: list_steps(output, _NAME))
 
 
 def folder_of(args: Any, step: int) -> Path:

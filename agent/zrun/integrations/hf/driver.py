@@ -52,7 +52,7 @@ def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_c
     if not managed.active:
         return None
     loop = ManagedLoop(trainer, managed, patches, has_callback=has_callback)
-    files.locate = loop.position.locate_checkpoint
+    files.get_sample_position = loop.position.locate_checkpoint
     return loop
 
 
@@ -139,7 +139,7 @@ class ManagedLoop:
             self.resize.plan(plan, loader)
             # Trainer derives its epoch and batch from a step number, so the stub had to wait for the epoch's length.
             self._stub.write(self.position.stub_step_for(self._saved), plan.max_steps)
-        return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt(plan).max_steps)
+        return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt_plan(plan).max_steps)
 
     def wrap_reads(self, wrapper: Callable[..., Any]) -> None:
         """Put the hook of `get_batch_samples` on a subclass's override too, which need not call Trainer's."""
@@ -203,7 +203,9 @@ class ManagedLoop:
         return EpochReader(guard, loader, other_loaders, cursor)
 
     def _collect(self) -> TrainingParts:
-        training_parts = parts.collect(self.trainer, self._loop_state, self.position.reader, self._attributes.loaded)
+        training_parts = parts.collect(
+            self.trainer, self._loop_state, self.position.reader, self._attributes.loaded_attributes
+        )
         self._attributes.state = training_parts.attribute_state
         return training_parts
 
@@ -305,11 +307,11 @@ class ManagedLoop:
         reader = self.position.reader
         with self.managed.guard:
             # The step number is not enough if the reader tracks a stream, or if a dataset's attributes have changed.
-            if self.managed.active and (reader.cursor.is_used or any(reader.datasets.survey())):
+            if self.managed.active and (reader.cursor.is_used or any(reader.datasets.collect_changes())):
                 position = {"epoch": self.position.epoch, "reader": reader.state_dict()}
                 checkpoint_positions.save(self.managed, self.trainer.state.global_step, position)
 
-    def logged(self) -> None:
+    def after_logging(self) -> None:
         """Note that Trainer has logged, evaluated and saved, as far as that was due."""
         self._loop_state.step_logged()
 
@@ -324,7 +326,7 @@ class ManagedLoop:
             with self.managed.guard:
                 state = self.trainer.state
                 # The script has ended the training itself, as by early stopping, so a resume must not continue it.
-                stopped = state.global_step < state.max_steps and not self.managed.interrupted()
+                stopped = state.global_step < state.max_steps and not self.managed.was_stop_requested()
                 self.managed.finish(state.global_step, self.position.record(stopped=stopped))
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ def is_final_checkpoint(trainer: Any, resume: Any, max_steps: int) -> bool:
     """
     folder = checkpoints.list_checkpoints(Path(trainer.args.output_dir))[0].path if resume is True else Path(resume)
     try:
-        state = json.loads(reads.insist(folder, (folder / checkpoints.STATE).read_bytes))
+        state = json.loads(reads.read_or_fail_attempt(folder, (folder / checkpoints.STATE).read_bytes))
     except reads.ABSENT:
         return False  # only weights
     if state["global_step"] >= max_steps:

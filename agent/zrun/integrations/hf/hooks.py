@@ -85,7 +85,7 @@ def _wrap_replaced_methods() -> None:
     `train` is left as it is: a script's wrapper of it must get the script's own arguments.
     """
     for patches in features.patches.values():
-        patches.renew(lambda target: target.startswith("Trainer.") and target != "Trainer.train")
+        patches.rewrap_replaced(lambda target: target.startswith("Trainer.") and target != "Trainer.train")
 
 
 # What the wrappers share
@@ -108,7 +108,7 @@ def _loop_of(owner: Any) -> "ManagedLoop | None":
 def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
     """Report progress by calling `event(steps, *args, **kwargs)` with the rank's FrameworkSteps, under a Guard."""
     if features.steps is not None:
-        features.steps.call_guarded(event, features.steps.framework, *args, **kwargs)
+        features.steps.call_guarded(event, features.steps.framework_steps, *args, **kwargs)
 
 
 def _train_began(steps: FrameworkSteps, _args: Any, state: Any, *_: Any, **__: Any) -> None:
@@ -235,7 +235,7 @@ def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwarg
     if args and isinstance(args[0], Iterator) and (loop := _loop_of(trainer)) is not None:
         args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
     # Another feature may have installed this shared wrapper, so check that trainer-steps uses it too.
-    if features.steps is not None and features.steps.uses("Trainer.get_batch_samples"):
+    if features.steps is not None and features.steps.is_hook_enabled("Trainer.get_batch_samples"):
         _report(_step_began, trainer.args, trainer.state)
     return original(trainer, *args, **kwargs)
 
@@ -262,7 +262,7 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
         loop.before_logging(*args, **kwargs)
     result = original(trainer, *args, **kwargs)
     if loop is not None:
-        loop.logged()
+        loop.after_logging()
     if trainer.control.should_training_stop:
         _report(FrameworkSteps.on_loop_left)
     return result
@@ -290,7 +290,7 @@ def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 
 
 def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if features.metrics is not None and features.metrics.observers.uses("CallbackHandler.on_train_end"):
+    if features.metrics is not None and features.metrics.observers.is_hook_enabled("CallbackHandler.on_train_end"):
         features.metrics.observers.call_guarded(features.metrics.finish)
     if (loop := _loop_of(handler)) is not None:
         loop.finish()

@@ -36,7 +36,7 @@ def install_steps(patches: Patches, rank: RankContext) -> None:
     observers.as_phase("Trainer._load_best_model", Phase.OWN, "load best model")
     wrap_methods(patches)
     for event in ("on_substep_end", "on_prediction_step"):
-        observers.observe(f"CallbackHandler.{event}", before=lambda *_, **__: rank.progressed())
+        observers.observe(f"CallbackHandler.{event}", before=lambda *_, **__: rank.report_progress())
     for name in ("_evaluate", "evaluate", "predict"):
         observers.as_phase(f"Trainer.{name}", Phase.EVAL)
     for name in ("_save_checkpoint", "save_model"):

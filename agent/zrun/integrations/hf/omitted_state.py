@@ -28,7 +28,7 @@ def watch_models(trainer: Any) -> Callable[[], list[str]]:
         lambda: {"trainer": trainer}, known=[trainer.model], load_hooks=(*LOAD_METHODS, "_load_rng_state")
     )
     # These are the attributes of the script's own subclass that none of its methods for loading sets.
-    unrestored_names = attributes.names(trainer).script - attributes.load_hook_names
+    unrestored_names = attributes.names(trainer).script_names - attributes.load_hook_names
 
     def take_fingerprints() -> dict[str, Any]:
         return _fingerprint_containers(trainer, attributes, unrestored_names) | _fingerprint_models(trainer)

@@ -93,13 +93,13 @@ class TrainerPosition:
         if self._resize.stub_step is not None:
             return self._resize.stub_step
 
-        if self.applies(saved):  # an earlier release has saved only the batches
+        if self.fits_current_batches(saved):  # an earlier release has saved only the batches
             steps_into_epoch = math.ceil(saved.position["batches"] / self._trainer.args.gradient_accumulation_steps)
             return int(saved.position["epoch"] * self.plan.steps_per_epoch + steps_into_epoch)
 
         # Only the saved step is left to go by. Earlier resizes have moved it from Trainer's plan by `shift`.
         return saved.step - self._resizer.position.shift
 
-    def applies(self, saved: Saved) -> bool:
+    def fits_current_batches(self, saved: Saved) -> bool:
         """Return whether the saved position applies to the present batches."""
         return self._resize.stub_step is not None or bool(saved.position["batching"] == self._batching())

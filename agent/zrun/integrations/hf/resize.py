@@ -83,7 +83,7 @@ class TrainerResize:
             steps_into_epoch = min(steps_into_epoch, position.planned_step)
         self.stub_step = position.epoch * plan.steps_per_epoch + steps_into_epoch
 
-    def adapt(self, plan: Plan) -> Plan:
+    def adapt_plan(self, plan: Plan) -> Plan:
         """Return the plan with the real last step, and with enough epochs to reach it."""
         position = self.resizer.position
         epochs = plan.epochs

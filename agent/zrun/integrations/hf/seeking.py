@@ -72,9 +72,9 @@ class BatchSeek:
         resumed_epoch = position.epoch + 1
         position.reader.prepare(resumed_epoch)  # restores the loader's workers, datasets and own generators
 
-        # The saved position `applies` if the data is batched as before, or if the Resizer could convert it.
+        # The saved position `fits_current_batches` if the data is batched as before, or if the Resizer could convert it.
         # Trainer's count is in whole steps, so it exceeds the saved one if a stream has ended in the middle of a step.
-        if position.applies(saved) and 0 < batches <= position.batches_to_skip:
+        if position.fits_current_batches(saved) and 0 < batches <= position.batches_to_skip:
             self._take_over_skipping()
         else:
             self._leave_skipping_to_trainer(saved)
@@ -103,7 +103,7 @@ class BatchSeek:
         rank = current_rank()
         if rank.rank != 0:
             return
-        if not self._position.applies(saved):
+        if not self._position.fits_current_batches(saved):
             rank.warn(
                 "the number of ranks, the batch size or the length of the data has changed: Trainer decides which "
                 "samples come next, and losses will differ from an uninterrupted run"
@@ -180,7 +180,7 @@ class BatchSeek:
         if is_custom_loop:
             self._leave_to_custom_loop(target)
         elif target is _SeekTarget.BATCH_COUNT:
-            reader.drop(iterator, self._position.batches_to_skip)
+            reader.read_and_discard(iterator, self._position.batches_to_skip)
         else:
             loader = self._trainer.callback_handler.train_dataloader
             reader.seek()  # in a stream, this skips most batches, and `replay` the rest

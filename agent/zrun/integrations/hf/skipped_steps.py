@@ -26,7 +26,7 @@ def find_obstacle(arguments: Any, state: Any = None) -> str | None:
 def training_step(steps: BadSteps, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Wrap `Trainer.training_step`. A skipped step counts as a loss of 0 in Trainer's log."""
     if not steps.skips():
-        return steps.compute(partial(original, trainer, *args, **kwargs), trainer.args.device)
+        return steps.run_marking_errors(partial(original, trainer, *args, **kwargs), trainer.args.device)
 
     loss = steps.leave_out(trainer.args.device)  # a tensor with the value 0
     if trainer.is_deepspeed_enabled:

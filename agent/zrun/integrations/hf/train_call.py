@@ -206,7 +206,7 @@ class TrainCall:
             # zrun's own state may be that of the last step.
             is_finished = self.loop.plan(plan, loader)
             # If the global batch has changed, the remaining steps may need another number of epochs.
-            plan = self.loop.resize.adapt(plan)
+            plan = self.loop.resize.adapt_plan(plan)
         if self._trainer_checkpoint and rank.attempt > 1:
             # The restart loads Trainer's checkpoint instead of zrun's state, so that checkpoint decides.
             with guard:
@@ -234,7 +234,7 @@ class TrainCall:
         with Guard("tracking of further models", current_rank().warn):
             from zrun.integrations.hf import omitted_state
 
-            self._checkpoints.omitted = omitted_state.watch_models(trainer)
+            self._checkpoints.list_omitted_state = omitted_state.watch_models(trainer)
 
     def saving(self) -> AbstractContextManager[None]:
         """Record the checkpoint that Trainer writes within the block."""

@@ -69,7 +69,7 @@ class Fit:
     def _resume(self, original: Callable[..., Any], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Wrap Lightning's load of `checkpoint_path`, and pass it the chosen checkpoint instead."""
         managed_loop = self._call.loop  # None unless zrun saves its own state too
-        restores_zruns_state = self._call.own_state
+        restores_zruns_state = self._call.restores_zrun_state
         self._chosen = Selection(None) if restores_zruns_state else self._choose(checkpoint_path)
 
         # The seed in the chosen checkpoint's seal wins over the one that is passed to `take_seed`.
@@ -183,9 +183,9 @@ class Fit:
         sealed = self._sealed
         # Restore the layout of DDP's buckets, which affects the rounding of gradients.
         sealed.begin(self._chosen, ddp_of(trainer.strategy.model))
-        if not self._call.own_state:
+        if not self._call.restores_zrun_state:
             # Tell the agent from which step and checkpoint this attempt continues.
-            sealed.note(self._chosen, trainer.global_step, None)
+            sealed.report_resume_step(self._chosen, trainer.global_step, None)
 
     def _on_run_start(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Start tracking the model after all `on_train_start` hooks, which may freeze modules."""
@@ -227,7 +227,7 @@ class Fit:
 
     def _seal(self, path: Path, started_at: float) -> None:
         writes_seal = self.trainer.is_global_zero
-        self._sealed.saved(path, self.trainer.global_step, writer=writes_seal, started_at=started_at)
+        self._sealed.seal_and_report(path, self.trainer.global_step, writer=writes_seal, started_at=started_at)
         if writes_seal:
             # Lightning's rotation deletes a checkpoint, but not the files that zrun has put beside it.
             seal.remove_orphans(path.parent)

@@ -43,7 +43,7 @@ def list_checkpoints(folders: list[Path]) -> list[Candidate]:
 
 
 def _list_dir(folder: Path) -> list[Path]:
-    entries = reads.insist(folder, lambda: reads.list_folder(folder))
+    entries = reads.read_or_fail_attempt(folder, lambda: reads.list_folder(folder))
     return [entry for entry in entries if entry.suffix == ".ckpt" and not entry.is_symlink()]
 
 

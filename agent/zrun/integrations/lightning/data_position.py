@@ -80,7 +80,7 @@ class DataPosition:
 
     # Following the reads
 
-    def owns(self, fetcher: Any) -> bool:
+    def should_handle_fetcher(self, fetcher: Any) -> bool:
         """Return whether the hooks should pass this fetcher's calls here. The reads of `replay` bypass them."""
         return not self._replaying and fetcher is getattr(self._trainer.fit_loop, "_data_fetcher", None)
 

@@ -21,7 +21,7 @@ from zrun.integrations.lightning import progress
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.hook_state import HookState, find_attributes
 from zrun.integrations.lightning.loop_state import LoopState
-from zrun.integrations.lightning.prologue import undone
+from zrun.integrations.lightning.prologue import restoring_state_afterwards
 from zrun.integrations.lightning.resize import FitResize
 from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
@@ -76,7 +76,7 @@ class ManagedLoop:
         self._files = files
         """Keeps track of the checkpoints that Lightning itself writes."""
         # Note the position in samples beside each of those, for a resume with another global batch.
-        files.locate = self._resize.record
+        files.get_sample_position = self._resize.record
         self._hook_state: HookState
         """Saves the attributes of the module and the callbacks. It is set once the saving has started."""
         self._loaded_attributes = LoadedAttributes()
@@ -236,7 +236,7 @@ class ManagedLoop:
         if self._pending_resume is None or not self._started:
             return original()
         self.trainer.fit_loop.setup_data()
-        with self.managed.restoring(), undone(self.trainer), _reporting_errors():
+        with self.managed.restoring(), restoring_state_afterwards(self.trainer), _reporting_errors():
             original()
         return None
 
@@ -306,7 +306,7 @@ class ManagedLoop:
             with self.managed.guard:
                 framework_steps_of(current_rank()).on_loop_left()
                 # A script's signal handler may have set should_stop, and a resume must then go on.
-                was_cut_short = self.managed.interrupted() and self.trainer.should_stop
+                was_cut_short = self.managed.was_stop_requested() and self.trainer.should_stop
                 if not was_cut_short:
                     self.managed.finish(self.trainer.global_step, self._position(finished=True))
         return original()

@@ -49,9 +49,9 @@ def _dispatch(
 def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
     """Do as `_dispatch` does, for the fetcher of a loop's training data."""
     for loop in running_loops:
-        if loop.is_needed and loop.data.owns(fetcher):
+        if loop.is_needed and loop.data.should_handle_fetcher(fetcher):
             return method(loop.data, partial(original, fetcher))
-        if method is DataPosition.begin_epoch and loop.data.owns(fetcher):
+        if method is DataPosition.begin_epoch and loop.data.should_handle_fetcher(fetcher):
             # zrun no longer saves this loop. Its earlier seek in a stream must not affect the epoch that begins now.
             loop.data.end_pass()
     return original(fetcher)
@@ -59,7 +59,7 @@ def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: An
 
 def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Write Lightning's checkpoint. If the disk is full and zrun can free some of its own space, write it again."""
-    return room.retrying(partial(original, *args, **kwargs))
+    return room.retry_if_disk_full(partial(original, *args, **kwargs))
 
 
 def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> ManagedLoop | None:

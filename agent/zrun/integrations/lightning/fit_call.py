@@ -52,9 +52,9 @@ class FitCall:
     """The Trainer has a ZrunCallback."""
     loop: "ManagedLoop | None" = None
     """Set if zrun saves its own state of this training."""
-    own_state: bool = False
+    restores_zrun_state: bool = False
     """zrun restores its own state, so Lightning loads nothing."""
-    requested: Any = None
+    requested_checkpoint: Any = None
     """The checkpoint that the script has asked for."""
 
 
@@ -112,7 +112,7 @@ def _restore(
     fit.checkpoints = FrameworkCheckpoints(
         lambda: _describe(trainer, checkpoint_path), checkpoint_format, leader=trainer.is_global_zero
     )
-    fit.requested = checkpoint_path
+    fit.requested_checkpoint = checkpoint_path
     if is_on("lightning-engine"):
         from zrun.integrations.lightning import driver_hooks  # it needs zrun.state
 
@@ -124,7 +124,7 @@ def _restore(
     if fit.loop is not None and source.state is not None:
         # zrun's state is chosen, so Lightning gets no checkpoint to load.
         fit.loop.resume_at(source.state)
-        fit.own_state = True
+        fit.restores_zrun_state = True
         return original(connector, None, *args, **kwargs)
     if source.checkpoint is None:
         # Nothing is chosen, so Lightning loads whatever the script has asked for.
@@ -146,7 +146,7 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
     trainer: Any = getattr(connector, "trainer", None)
     with Guard("keeping of the best checkpoints", current_rank().warn):
         fit = fit_of(trainer)
-        is_chosen_by_zrun = fit.checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested)
+        is_chosen_by_zrun = fit.checkpoints is not None and str(trainer.ckpt_path) != str(fit.requested_checkpoint)
         if is_chosen_by_zrun:
             states = connector._loaded_checkpoint.get("callbacks") or {}  # noqa: SLF001 - it has no public name
             for callback in filter(moved_folder.is_model_checkpoint, trainer.callbacks):

@@ -92,7 +92,7 @@ class HookState:
 
         # AttributeState has loaded one record for each attribute, and `apply` below puts them into the objects. The
         # name SELF stands for an object's state_dict(): {"ModelCheckpoint.self": {"state": {"best_model_path": ...}}}.
-        records = self.attribute_state.restored
+        records = self.attribute_state.pending_records
         for name, saver in self._model_checkpoints().items():
             record = records.get(f"{name}.{SELF}", {})
             if "state" in record:
@@ -108,7 +108,7 @@ class HookState:
         changed[name]["values"][key] = value   becomes   name.key:  {"tensors": value, "on_cpu": ...}
         key in changed[name]["created"]        becomes   name.key:  {"omitted": ""}, which a start hook creates again
         """
-        records = self.attribute_state.restored
+        records = self.attribute_state.pending_records
         for name, state in self._saved.pop("exported", {}).items():
             records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
 

@@ -31,13 +31,13 @@ def report_training(trainer: Any) -> None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """Report Lightning's steps, evaluations and saves. `observers.framework` is the rank's source of steps."""
+    """Report Lightning's steps, evaluations and saves. `observers.framework_steps` is the rank's source of steps."""
     observers = Observers(patches, rank)
     patches.around("call._call_callback_hooks", _Progress(observers).dispatch)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
     def before_read(loop: Any, *_: Any, **__: Any) -> None:
-        observers.framework.on_step_begin(loop.trainer.global_step + 1)
+        observers.framework_steps.on_step_begin(loop.trainer.global_step + 1)
 
     # driver_hooks.py wraps this later, and so runs first: it ends the previous step before this begins the next.
     observers.observe("_TrainingEpochLoop.advance", before=before_read)
@@ -64,7 +64,7 @@ class _Progress:
             "on_train_start": self._begin_training,
             "on_train_batch_start": guard.wrap(self._begin_batch),
             "on_train_batch_end": self._end_batch,
-            "on_train_end": guard.wrap(lambda _: observers.framework.on_train_end()),
+            "on_train_end": guard.wrap(lambda _: observers.framework_steps.on_train_end()),
             **{f"on_{kind}_start": guard.wrap(self._begin_evaluation) for kind in _EVALUATIONS},
             **{f"on_{kind}_end": guard.wrap(self._end_evaluation) for kind in _EVALUATIONS},
         }
@@ -90,13 +90,13 @@ class _Progress:
             logged_values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
 
     def _begin_batch(self, trainer: Any) -> None:
-        self._observers.framework.on_step_begin(trainer.global_step + 1)
+        self._observers.framework_steps.on_step_begin(trainer.global_step + 1)
 
     def _end_batch(self, trainer: Any) -> None:
         for logged_values in _metrics:
             # This applies `data.on_bad_loss`, and raises before a callback can save a bad step.
             logged_values.check_step(trainer.global_step)
-        self._observers.call_guarded(self._observers.framework.on_step_end, trainer.global_step)
+        self._observers.call_guarded(self._observers.framework_steps.on_step_end, trainer.global_step)
 
     def _begin_evaluation(self, _trainer: Any) -> None:
         rank = self._observers.rank

@@ -16,7 +16,7 @@ from zrun.watch.objects.shards import address, is_sharded, local_of
 
 
 @contextmanager
-def undone(trainer: Any) -> Iterator[None]:
+def restoring_state_afterwards(trainer: Any) -> Iterator[None]:
     """Restore the parameters, buffers, module flags, optimizers and schedulers after the block."""
     model = trainer.strategy.model
     parameters = [(parameter, parameter.data, parameter.requires_grad) for parameter in model.parameters()]

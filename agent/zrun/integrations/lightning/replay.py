@@ -19,7 +19,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.state.components import rng
-from zrun.state.loaders.loader_workers import undescribed
+from zrun.state.loaders.loader_workers import legacy_worker_state
 from zrun.state.loaders.reading import EpochReader
 from zrun.watch.rank.context import current_rank
 
@@ -62,7 +62,7 @@ def _upgrade_validation_workers(state: dict[str, Any]) -> None:
     That record has one flag per loader: [False, True] says that only the loader now named "1" had running workers.
     """
     running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
-    state["reader"]["others"] = {"named": dict.fromkeys(running, undescribed(running=True)), "unknown": []}
+    state["reader"]["others"] = {"named": dict.fromkeys(running, legacy_worker_state(running=True)), "unknown": []}
 
 
 class FetcherReplay:

@@ -34,7 +34,7 @@ def _run(steps: BadSteps, original: Callable[..., Any], loop: Any, /, *args: Any
     trainer = loop.trainer
     device = trainer.strategy.root_device
     if not steps.skips():
-        return steps.compute(partial(original, loop, *args, **kwargs), device)
+        return steps.run_marking_errors(partial(original, loop, *args, **kwargs), device)
 
     if not trainer.fit_loop._should_accumulate():  # noqa: SLF001 - no public equivalent
         loop.optim_progress.optimizer.step.increment_ready()

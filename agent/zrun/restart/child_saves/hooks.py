@@ -19,9 +19,9 @@ _guard: Final = Guard("following of a child process's saves", partial(warn_once,
 def install(patches: Patches, rank: "RankContext") -> None:
     """Install the hooks in a rank. A forked child inherits them."""
     from zrun.restart.child_saves.parent import ChildSaves
-    from zrun.restart.script_saves.hooks import installed
+    from zrun.restart.script_saves.hooks import installed_tracker
 
-    if (tracker := installed()) is not None:
+    if (tracker := installed_tracker()) is not None:
         child_saves = ChildSaves(tracker)
         tracker.ledger.listeners.append(child_saves.on_entry)
         rank.pollers.append(child_saves.poll)
@@ -44,7 +44,7 @@ def _attach(patches: Patches, rank: "RankContext | None") -> None:
 
 def _may_be_child(rank: "RankContext | None") -> bool:
     """Return False in the rank itself. A fork has a copy of `rank`, and a spawned process has its own or None."""
-    return rank is None or rank.child or rank.spawned
+    return rank is None or rank.is_forked_child or rank.is_spawned_worker
 
 
 def _load(rank: "RankContext | None", /, *_args: Any, **_kwargs: Any) -> Observation:

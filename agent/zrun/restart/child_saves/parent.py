@@ -38,7 +38,9 @@ class ChildSaves:
             return
 
         inbox = description.path_of(os.getpid()).with_suffix(".inbox")
-        shapes = {tuple(tensor.shape) for group in optimizer_steps_of(rank).optimized() for tensor in group}
+        shapes = {
+            tuple(tensor.shape) for group in optimizer_steps_of(rank).parameters_per_optimizer() for tensor in group
+        }
         training = description.Description(
             attempt=rank.attempt,
             rank=rank.rank,

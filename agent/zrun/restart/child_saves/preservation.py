@@ -32,7 +32,7 @@ class ChildPreserver:
         # Both events record a load: "resumed" before the first step, and "warmed-up" after some warm-up steps.
         if any(entry["attempt"] == attempt and entry["event"] in {"resumed", "warmed-up"} for entry in entries):
             return {}
-        return {path: file for path, file in history.replay(entries).items() if file.attempt < attempt}
+        return {path: file for path, file in history.existing_saved_files(entries).items() if file.attempt < attempt}
 
     def preserve(self, path: Path, *, in_place: bool) -> None:
         """Back up `path`, once, if it is such a file. `in_place` means that the child is about to write into it."""

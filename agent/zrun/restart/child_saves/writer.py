@@ -53,8 +53,8 @@ def report_save(value: object, file: object, guard: Guard) -> None:
     writer.saving(value, path)
     # zrun gives a process that starts before the training the hooks of a rank, because it might train itself. This one
     # has turned out to save for its parent, so tell those hooks that they are in a child.
-    if writer.has_saved_weights and (tracker := hooks.installed()) is not None:
-        tracker.rank.child = True
+    if writer.has_saved_weights and (tracker := hooks.installed_tracker()) is not None:
+        tracker.rank.is_forked_child = True
 
 
 def _find_writer(guard: Guard) -> "_Writer | None":
@@ -77,10 +77,10 @@ def _find_writer(guard: Guard) -> "_Writer | None":
 
 def _trains_itself() -> bool:
     """Whether this process is set up as a rank, and has made a step or joined a process group."""
-    tracker = hooks.installed()
-    if tracker is None or tracker.rank.child:
+    tracker = hooks.installed_tracker()
+    if tracker is None or tracker.rank.is_forked_child:
         return False
-    return tracker.resumption.stepped or sys.modules["torch.distributed"].is_initialized()
+    return tracker.resumption.has_taken_step or sys.modules["torch.distributed"].is_initialized()
 
 
 class _Writer:
@@ -154,7 +154,7 @@ class _Writer:
         """From now on, also follow this process's other writes, renames and removals."""
         self.has_saved_weights = True
         if file_hooks := patches.acquire("child-files"):
-            file_hooks.listen(self._guard.wrap(self._audit))
+            file_hooks.on_audit_events(self._guard.wrap(self._audit))
 
     def _may_be_conversion(self, holds: Holds, path: Path) -> bool:
         """Whether the process has loaded weights from a file, and this one continues neither a save nor a series."""
@@ -185,15 +185,15 @@ class _Writer:
 
     def _step_of(self, value: object) -> int:
         """Return the step of the saved value: that of the fork if it was inherited, or else the rank's present one."""
-        tracker = hooks.installed()
+        tracker = hooks.installed_tracker()
         is_first_save = not self._saved_parts
         # A fork during the training has a copy of the rank's tracker, which shows that steps were made. Its first save
         # is of the state that it has inherited, unless the rank has sent it the value since.
-        if tracker is not None and tracker.resumption.stepped and is_first_save and not _was_sent(value):
+        if tracker is not None and tracker.resumption.has_taken_step and is_first_save and not _was_sent(value):
             return training_of(tracker.rank).step  # this copy has stood still since the fork
 
         with closing(HeartbeatReader(Path(self._training.heartbeat))) as heartbeat:
-            return heartbeat.read().completed
+            return heartbeat.read().completed_step
 
     def _enter_files(self) -> None:
         self._writes_checkpoints = True

@@ -35,14 +35,14 @@ _OUTAGE: Final = "outage"
 def arm(rank: RankContext, text: str) -> None:
     """Start tracing and schedule this rank's faults. Raises OSError or ValueError if `text` is not a valid drill."""
     drill = Drill.from_json(text)
-    rank.trace = trace = Trace(drill, rank)
+    rank.drill_tracer = trace = Trace(drill, rank)
     hooks = require("drill")
     hooks.on_step(BEFORE_STEP, Guard("the drill's record of learning rates", rank.warn).wrap(trace.record_update))
     own_faults = [fault for fault in drill.faults if fault.rank == rank.rank]
     if not own_faults:
         return
-    rank.faults = faults = FaultInjector(rank, drill, own_faults)
-    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.offset))
+    rank.fault_injector = faults = FaultInjector(rank, drill, own_faults)
+    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.step_offset))
     if any(fault.kind == _DISK_FULL for fault in own_faults):
         kill_points.listen(faults.saving)
 
@@ -69,8 +69,8 @@ class FaultInjector:
         self._lasting_outages = [
             fault
             for fault in own_faults
-            # `fired_in` returns the attempt in which the fault has fired, or 0.
-            if fault.kind == _OUTAGE and 0 < drill.fired_in(fault.number) == rank.attempt - 1
+            # `fired_in_attempt` returns the attempt in which the fault has fired, or 0.
+            if fault.kind == _OUTAGE and 0 < drill.fired_in_attempt(fault.number) == rank.attempt - 1
         ]
         """The storage outages that fired in the previous attempt. They fire again, as a real outage would last."""
 
@@ -131,7 +131,7 @@ class FaultInjector:
         return max(1, self._rank.heartbeat.step()) if self._rank.heartbeat is not None else 0
 
     def _completed(self) -> int:
-        return self._rank.heartbeat.completed() if self._rank.heartbeat is not None else 0
+        return self._rank.heartbeat.completed_step() if self._rank.heartbeat is not None else 0
 
     def _claim(self, fault: InjectedFault, step: int, **where: Any) -> bool:
         """Record that the fault fires, and return whether this is its first time in the drill."""

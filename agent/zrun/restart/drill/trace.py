@@ -45,7 +45,7 @@ class Trace:
     """
 
     def __init__(self, drill: Drill, rank: RankContext) -> None:
-        self.offset = 0
+        self.step_offset = 0
         """What to add to the rank's step numbers, if the script has resumed in a way that zrun did not see."""
         self._drill = drill
         self._rank = rank
@@ -67,7 +67,7 @@ class Trace:
         self._last_step = drill.last_step
         """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
         self._completed_step = 0
-        self._writer = StepWriter(drill.trace(rank.attempt, rank.rank, env.get(env.JOB)))
+        self._writer = StepWriter(drill.trace_file(rank.attempt, rank.rank, env.get(env.JOB)))
         self._writer.write({"pid": os.getpid(), "world_size": rank.world_size})
 
     def record_update(self, optimizer: Any) -> None:
@@ -110,8 +110,8 @@ class Trace:
 
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed_step
         if counts_from_start_again and not session:
-            self.offset = self._offset_after_unseen_resume(weights)
-        self._completed_step = step + self.offset
+            self.step_offset = self._offset_after_unseen_resume(weights)
+        self._completed_step = step + self.step_offset
 
         # A step may have several updates, as in a GAN, and an attempt's first step may lack the earlier ones. So their
         # labels count back from the last: "", "of update -1", "of update -2".
@@ -154,12 +154,12 @@ class Trace:
         if is_capturing():
             return {}
         # The search for newly created models is slow, so it is forced only at the last step.
-        models = self._weights.take(search=step + self.offset == self._last_step)
+        models = self._weights.take(search=step + self.step_offset == self._last_step)
         names = {label: model.names for label, model in models.items() if self._tensor_names.get(label) != model.names}
-        if names or len(self._weights.unread) > self._unreadable_count:
-            self._unreadable_count = len(self._weights.unread)
+        if names or len(self._weights.unreadable_names) > self._unreadable_count:
+            self._unreadable_count = len(self._weights.unreadable_names)
             self._tensor_names |= names
-            self._write({"tensors": names, "unread": sorted(self._weights.unread)})
+            self._write({"tensors": names, "unread": sorted(self._weights.unreadable_names)})
         return models
 
     def _offset_after_unseen_resume(self, weights: Mapping[str, str]) -> int:
@@ -186,7 +186,7 @@ class Trace:
         while True:
             with suppress(KeyboardInterrupt):
                 # Report progress, so that the wait is not taken for a hang.
-                self._rank.progressed()
+                self._rank.report_progress()
                 time.sleep(0.1)
 
     def record_final_state(self, step: int, shards: Sequence[Shard], values: Mapping[str, Any]) -> None:
@@ -204,5 +204,5 @@ class Trace:
         try:
             self._writer.write({"at": time.time(), **line})
         except OSError as error:  # training continues, and the drill reports the missing steps
-            self._rank.trace = None
+            self._rank.drill_tracer = None
             self._rank.warn(f"this drill's trace cannot be written: {error}")

@@ -54,7 +54,7 @@ class AllWeights:
     """
 
     def __init__(self) -> None:
-        self.unread: set[str] = set()
+        self.unreadable_names: set[str] = set()
         """The names of the tensors and modules whose values are out of reach."""
         self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
         self._models: list[weakref.ref[Any]] = []
@@ -81,11 +81,11 @@ class AllWeights:
 
     @contextmanager
     def _unread_on_error(self, name: str) -> Iterator[None]:
-        """Add `name` to `unread` if the block raises, so that the other modules are still compared."""
+        """Add `name` to `unreadable_names` if the block raises, so that the other modules are still compared."""
         try:
             yield
         except Exception as error:
-            self.unread.add(f"{name} ({type(error).__name__})")
+            self.unreadable_names.add(f"{name} ({type(error).__name__})")
 
     def _search(self) -> None:
         started_at = time.monotonic()
@@ -99,7 +99,7 @@ class AllWeights:
 
         It goes to a trained model rather than an untrained one, and then to the model with the most tensors.
         """
-        optimized = live_objects.optimized(self._optimizers)
+        optimized = live_objects.optimized_tensors(self._optimizers)
         trained = set(map(id, optimized.values()))
         models = []
         for reference in self._models:
@@ -120,7 +120,7 @@ class AllWeights:
         for name, tensor in model.tensors.items():
             for path, part in _plain_parts(name, tensor):
                 if part is None:
-                    self.unread.add(f"{model.label}: {path}")
+                    self.unreadable_names.add(f"{model.label}: {path}")
                 else:
                     plain[path] = part
 

@@ -62,7 +62,7 @@ class _PickledCode:
 def install(patches: Patches, rank: RankContext) -> None:
     patches.around("BaseProcess.start", _start)
     # This listens to Python's audit event for `os.kill`.
-    patches.listen(Guard("ending a loader's workers", rank.warn).wrap(_before_kill))
+    patches.on_audit_events(Guard("ending a loader's workers", rank.warn).wrap(_before_kill))
     os.register_at_fork(after_in_child=_after_fork)
 
 

@@ -41,15 +41,15 @@ class ModuleIndex:
     """The wrappers that `modules` omits, as `name<Class>`."""
     non_persistent: dict[str, tuple[Mapping[str, torch.Tensor | None], str]] = field(default_factory=dict)
     """The dict and key of each buffer that state_dict() omits. A module may assign another tensor there."""
-    extra: dict[str, nn.Module] = field(default_factory=dict)
+    extra_state_modules: dict[str, nn.Module] = field(default_factory=dict)
     """Modules that override `get_extra_state`, by name."""
     ddp: dict[str, DistributedDataParallel] = field(default_factory=dict)
-    synced: set[str] = field(default_factory=set)
+    ddp_synced_parameters: set[str] = field(default_factory=set)
     """Parameters that a DDP keeps equal on all ranks."""
-    broadcast: set[str] = field(default_factory=set)
+    ddp_broadcast_buffers: set[str] = field(default_factory=set)
     """Buffers that a DDP overwrites with rank 0's before each forward."""
     adapters: dict[str, EngineAdapter] = field(default_factory=dict)
-    replaced: dict[int, dict[str, nn.Parameter | None]] = field(default_factory=dict)
+    engine_parameters: dict[int, dict[str, nn.Parameter | None]] = field(default_factory=dict)
     """By the id of a module, the parameters that an engine reports for it. They override the registered ones."""
 
     @cached_property
@@ -90,7 +90,7 @@ class ModuleIndex:
         tensors = (*self.parameters.values(), *self.buffers.values())
         return next((tensor.device for tensor in tensors), torch.device("cpu"))
 
-    def put(self, name: str, buffer: torch.Tensor | None) -> None:
+    def set_buffer(self, name: str, buffer: torch.Tensor | None) -> None:
         """Replace or register a buffer. None clears it."""
         prefix, _, attribute = name.rpartition(".")
         module = self.modules[prefix]
@@ -139,12 +139,12 @@ def _add_module(
         unique_name = f"{name}<{len(index.adapters)}>" if name in index.adapters else name
         index.adapters[unique_name] = adapter
         for owner, attribute, parameter in adapter.parameters():
-            index.replaced.setdefault(id(owner), {})[attribute] = parameter
+            index.engine_parameters.setdefault(id(owner), {})[attribute] = parameter
 
     _add_parameters(index, first_names, name, module, ddp)
     _add_buffers(index, first_names, name, module, ddp)
     if type(module).get_extra_state is not nn.Module.get_extra_state:
-        index.extra[name] = module
+        index.extra_state_modules[name] = module
 
     if isinstance(module, DistributedDataParallel):
         index.ddp[name] = module
@@ -161,7 +161,9 @@ def _add_parameters(
 ) -> None:
     parameters: Iterable[tuple[str, nn.Parameter | None]]
     parameters = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
-    if replaced := index.replaced.get(id(module)):  # these come first, because FSDP reorders the registered ones
+    if replaced := index.engine_parameters.get(
+        id(module)
+    ):  # these come first, because FSDP reorders the registered ones
         parameters = [*replaced.items(), *(entry for entry in parameters if entry[0] not in replaced)]
 
     for attribute, parameter in parameters:
@@ -176,7 +178,7 @@ def _add_parameters(
         first_names[id(parameter)] = name
         index.parameters[name] = parameter
         if ddp is not None and ddp.keeps_equal(name):
-            index.synced.add(name)
+            index.ddp_synced_parameters.add(name)
 
 
 def _add_buffers(
@@ -196,4 +198,4 @@ def _add_buffers(
         first_names[id(buffer)] = name
         index.buffers[name] = buffer
         if ddp is not None and ddp.wrapper.broadcast_buffers and ddp.keeps_equal(name):
-            index.broadcast.add(name)
+            index.ddp_broadcast_buffers.add(name)

@@ -32,7 +32,7 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     `directory` is its output folder, `rates` are its learning rates, and `arguments` are the framework's settings.
     `requested` is the checkpoint from which the script asks to resume, if any.
     """
-    frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.has(frame.f_code.co_filename)]
+    frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.is_user_file(frame.f_code.co_filename)]
     site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
 
     lazy = torch.nn.parameter.UninitializedParameter
@@ -48,7 +48,7 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     # The description is stored on disk, so leave out any setting that contains a secret.
     secrets = Redactor(env.select(current_rank().settings.secrets).values())
     defining_settings = {
-        name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds(value)
+        name: value for name, value in settings.of_arguments(arguments).items() if not secrets.finds_secret_in(value)
     }
     defining_settings[settings.SHAPES] = shapes_digest
     return Call(

@@ -19,7 +19,7 @@ class _PathOwner(NamedTuple):
     """In its `checkpoints`, the path's entries before this index are superseded by a later save."""
 
 
-def replay(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
+def read_training_records(entries: Sequence[Entry], rank: int) -> list[TrainingRecord]:
     """Return the trainings in which `rank` was the framework's rank 0, from these events of the ledger:
 
     training, trained   a call has begun, or has returned

@@ -131,14 +131,16 @@ def match(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[s
 
 def _find_edited(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
     """Match a call whose hyperparameters the user has edited. It still has its line, its model and its directory."""
-    edited = replaced(call, earlier, begun_ids)
+    edited = find_replaced_training(call, earlier, begun_ids)
     if edited is None:
         return None
     has_same_model = edited.settings.get(SHAPES, "") == call.settings.get(SHAPES)
     return edited if has_same_model and edited.call.timeless == call.timeless else None
 
 
-def replaced(call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]) -> TrainingRecord | None:
+def find_replaced_training(
+    call: Call, earlier: Sequence[TrainingRecord], begun_ids: Collection[str]
+) -> TrainingRecord | None:
     """Return the interrupted training whose place `call` takes, because it comes from the same line.
 
     That holds only for a line that trains once. So the line must be in no loop of the script, and must have made just

@@ -89,7 +89,7 @@ class Catalog:
 
     def stamp_for_resume(self, path: str) -> Stamp | None:
         """Like `stamp`, but raises UnreadableError if the storage keeps failing."""
-        return reads.insist(path, lambda: self._read_stamp(path))
+        return reads.read_or_fail_attempt(path, lambda: self._read_stamp(path))
 
     def _read_stamp(self, path: str) -> Stamp | None:
         status = reads.find_status(Path(path, self.format.last_file))
@@ -101,7 +101,9 @@ class Catalog:
 
     def select_for_resume(self, state: Candidate | None, without: Container[Path] = ()) -> Selection:
         """Choose among zrun's `state` and the checkpoints not in `without`. Raises UnreadableError if storage fails."""
-        return reads.insist(f"{self.format.framework}'s checkpoint", lambda: self._select(state, without=without))
+        return reads.read_or_fail_attempt(
+            f"{self.format.framework}'s checkpoint", lambda: self._select(state, without=without)
+        )
 
     def _select_in_training(self) -> Selection:
         """Choose the checkpoint that a restart would use, or none after a storage error, which must not end the job."""
@@ -128,7 +130,7 @@ class Catalog:
 
     def _inspect(self, candidate: Candidate) -> Candidate:
         """Check the candidate's files, and return it with its `defect` and what it `lacks` filled in."""
-        checkpoint = chooser.inspected(self.format.find_defect, candidate)
+        checkpoint = chooser.inspect_candidate(self.format.find_defect, candidate)
         if checkpoint.defect:
             with suppress(*reads.ABSENT):  # the errors for a missing file
                 return replace(checkpoint, lacks=Lack.RANKS) if self.format.is_usable(checkpoint.path) else checkpoint
@@ -148,10 +150,10 @@ class Catalog:
 
     def has_fixed_size(self, path: Path) -> bool:
         """Return whether the checkpoint loads only on the number of ranks that has saved it."""
-        with extra_saves_of(self._rank).untracked():
+        with extra_saves_of(self._rank).pause_file_tracking():
             return has_fixed_size(path)
 
-    def judge(self, step: int) -> tuple[Path, SaveTerms] | None:
+    def find_save_with_terms(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step`, and how a restart would use it, if it would."""
         chosen = self._select_in_training()
         if chosen.path is None or self._rank.settings.resume == "never" or self._step_of_save.get(chosen.path) != step:

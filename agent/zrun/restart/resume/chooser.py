@@ -158,7 +158,7 @@ def select(
 # Inspecting, listing and renaming checkpoints
 
 
-def inspected(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
+def inspect_candidate(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
     """Return the candidate with its defect. Raises OSError if the storage fails, which is no defect."""
     try:
         return replace(candidate, defect=find_defect(candidate.path))
@@ -169,8 +169,8 @@ def inspected(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
 
 
 def inspected_for_resume(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
-    """Like `inspected`, but raises UnreadableError."""
-    return reads.insist(candidate.path, partial(inspected, find_defect, candidate))
+    """Like `inspect_candidate`, but raises UnreadableError."""
+    return reads.read_or_fail_attempt(candidate.path, partial(inspect_candidate, find_defect, candidate))
 
 
 def seal_of(path: Path) -> Seal | None:

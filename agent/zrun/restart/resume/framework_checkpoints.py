@@ -33,7 +33,7 @@ from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
-from zrun.watch.rank.script_handlers import handed_over
+from zrun.watch.rank.script_handlers import script_owns_exit
 
 
 class FrameworkCheckpoints:
@@ -51,9 +51,9 @@ class FrameworkCheckpoints:
 
     def __init__(self, call: Callable[[], Call], checkpoints: Format, *, leader: bool) -> None:
         # The code that creates this object may set these three callbacks afterwards.
-        self.omitted: Callable[[], list[str]] = list
+        self.list_omitted_state: Callable[[], list[str]] = list
         """Returns the models and buffered tensors that have changed, and that the framework does not save."""
-        self.locate: Callable[[], dict[str, Any] | None] | None = None
+        self.get_sample_position: Callable[[], dict[str, Any] | None] | None = None
         """Returns the position in samples, which the ledger keeps beside each save."""
         self.on_failure: Callable[[Exception], None] | None = None
         """Gets the error with which the call ends."""
@@ -66,8 +66,8 @@ class FrameworkCheckpoints:
         if (tracker := hooks.current()) is not None:
             # If zrun has renamed the output folder for the script's set-up, this moves its files back.
             tracker.set_up_passed()
-        # `handed_over` says whether zrun has passed a stop signal to the script's own handler.
-        self._tracker = tracker if leader and not handed_over(self._rank) else None
+        # `script_owns_exit` says whether zrun has passed a stop signal to the script's own handler.
+        self._tracker = tracker if leader and not script_owns_exit(self._rank) else None
         """Gives access to the ledger. It is None if this rank records nothing, as on all ranks but the leader."""
         self.format = checkpoints
         self._identity = TrainingIdentity(self._rank, self._tracker, self._guard)
@@ -101,9 +101,9 @@ class FrameworkCheckpoints:
 
     def _begin(self, call: Call) -> None:
         self._identity.begin(call, self._catalog)
-        self._extras.training = self.id
+        self._extras.training_id = self.id
         # The code that tells the agent of each save asks `judge` which checkpoint a restart would use.
-        self._rank.part(FrameworkTerms).judge = self._catalog.judge
+        self._rank.part(FrameworkTerms).judge = self._catalog.find_save_with_terms
         sources.writes_to(Path(call.directory))
 
     # The training and its checkpoints
@@ -289,8 +289,8 @@ class FrameworkCheckpoints:
         omissions = (self._model_guard.wrap(self._model_changes.capture)() if self._model_changes else None) or {}
         fields: dict[str, Any] = {
             "flags": {key: omissions[key] for key in FLAGS if key in omissions},
-            "after_stop": handed_over(self._rank),  # a signal handler may save in the middle of a step
-            "omitted": self._model_guard.wrap(self.omitted)() or [],
+            "after_stop": script_owns_exit(self._rank),  # a signal handler may save in the middle of a step
+            "omitted": self._model_guard.wrap(self.list_omitted_state)() or [],
             "unsaved": [*omissions.get("buffers", ()), *omissions.get("parameters", ())][:5],
         }
 
@@ -298,8 +298,8 @@ class FrameworkCheckpoints:
             fields["step"] = step
         # The number of ranks, and how many steps may be lost to resume on another number.
         fields |= self._rank.part(SizeTerms).describe()
-        if self.locate is not None:
-            fields["samples"] = self._guard.wrap(self.locate)()
+        if self.get_sample_position is not None:
+            fields["samples"] = self._guard.wrap(self.get_sample_position)()
         return fields
 
     # The end of the call
@@ -313,15 +313,15 @@ class FrameworkCheckpoints:
 
     def finish(self) -> None:
         self._guard.wrap(self._saves.delete_superseded_extras)()
-        self._extras.training = ""
+        self._extras.training_id = ""
         # A call that returns after a stop signal has not completed its training.
-        if not handed_over(self._rank):
+        if not script_owns_exit(self._rank):
             self._identity.record("trained")
         self._verifier.use_model(None)
 
     def close(self) -> None:
         """Let go of the script's objects, because the call is over."""
         self._model_changes = None
-        self.omitted = list
+        self.list_omitted_state = list
         self.on_failure = None
-        self.locate = None
+        self.get_sample_position = None

@@ -99,9 +99,9 @@ class FrameworkSaveLog:
             return
         path, step, previous_stamp = self._regular
         if names := self._extras.superseded_by(path, step):
-            # `untracked` keeps these file operations from being taken for the script's.
-            with in_phase(self._rank, Phase.SAVE), self._extras.untracked(), suppress(OSError):
-                checkpoint = chooser.inspected(self._format.find_defect, Candidate(Path(path), step))
+            # `pause_file_tracking` keeps these file operations from being taken for the script's.
+            with in_phase(self._rank, Phase.SAVE), self._extras.pause_file_tracking(), suppress(OSError):
+                checkpoint = chooser.inspect_candidate(self._format.find_defect, Candidate(Path(path), step))
                 if self._catalog.stamp(path) != previous_stamp and not checkpoint.defect:
                     self._extras.delete(names, step)
                     self._regular = None

@@ -48,7 +48,7 @@ class TrainingIdentity:
 
     def __init__(self, rank: RankContext, tracker: Tracker | None, guard: Guard) -> None:
         self.id = uuid.uuid4().hex
-        self.continues = False
+        self.continues_earlier_training = False
         """An earlier attempt began this training, and the script asks only for its newest state."""
         self.was_finished = False
         self.newest_earlier_path: str | None = None
@@ -68,7 +68,9 @@ class TrainingIdentity:
         begun_ids = _begun_ids.setdefault(self._tracker, set())
         self._run_check.begin()
 
-        earlier = call_history.replay(self._tracker.entries, self._rank.rank)  # the earlier attempts' trainings
+        earlier = call_history.read_training_records(
+            self._tracker.entries, self._rank.rank
+        )  # the earlier attempts' trainings
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier)
         self._call = call
@@ -77,14 +79,14 @@ class TrainingIdentity:
         same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
         # If the user has changed the model, say, nothing matches. The call is then checked against the interrupted
         # training of the same line, which it replaces.
-        predecessor = same_training or call_matching.replaced(call, earlier, begun_ids)
+        predecessor = same_training or call_matching.find_replaced_training(call, earlier, begun_ids)
         self._check_against(predecessor, is_same=same_training is not None)
 
         if same_training is not None:
             self.id = same_training.id
             self.was_finished = same_training.finished
-            self.continues = _wants_newest_state(call, same_training)
-            if self.continues:
+            self.continues_earlier_training = _wants_newest_state(call, same_training)
+            if self.continues_earlier_training:
                 catalog.take_over(same_training.checkpoints)
         if call.requested is None:  # the script has not asked for a checkpoint
             self.newest_earlier_path = _newest_path([same_training] if same_training else possible_trainings)
@@ -115,12 +117,15 @@ class TrainingIdentity:
         if self._tracker is None or self._guard.disabled:
             return None
         begun_ids = _begun_ids[self._tracker]
-        earlier = {training.id: training for training in call_history.replay(self._tracker.entries, self._rank.rank)}
+        earlier = {
+            training.id: training
+            for training in call_history.read_training_records(self._tracker.entries, self._rank.rank)
+        }
         state_owner = earlier.get(saved_id or "")
 
         # There is no state, or this attempt has reached its training, in this call or before.
         if state_owner is None or saved_id in begun_ids:
-            return TrainingMatch.CONTINUES if self.continues else TrainingMatch.BEGINS
+            return TrainingMatch.CONTINUES if self.continues_earlier_training else TrainingMatch.BEGINS
         if self.id in earlier:
             return TrainingMatch.REPEATS
         return self._match_new_training(state_owner, has_met_earlier=not begun_ids.isdisjoint(earlier))
@@ -150,7 +155,7 @@ class TrainingIdentity:
     def roll_back(self) -> None:
         """Note that the job goes back to an earlier step of this training."""
         self.newest_earlier_path = None
-        self.continues = True
+        self.continues_earlier_training = True
         self.record("rolled-back")
 
     # Checking that it is the expected training

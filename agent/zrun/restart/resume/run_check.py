@@ -38,7 +38,7 @@ class RunCheck:
 
     def begin(self) -> None:
         """Find out whether the user has asked to continue this run, or zrun has guessed."""
-        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).unasked)
+        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).auto_resume_marker)
 
     def compare_with(self, call: Call, interrupted: TrainingRecord) -> None:
         """Check the output folder, and remember the earlier settings for `compare_settings`."""

@@ -50,9 +50,9 @@ def _strict_lookup(checkpoint: str, has_kind: Callable[[int], bool]) -> Callable
         if answer or not isinstance(path, str) or not Path(path).is_relative_to(checkpoint):
             return answer
 
-        # The status is None only if the path is really absent. After any other error, `insist` tries again, and raises
+        # The status is None only if the path is really absent. After any other error, `read_or_fail_attempt` tries again, and raises
         # UnreadableError if the storage still fails.
-        status = reads.insist(path, lambda: reads.find_status(Path(path)))
+        status = reads.read_or_fail_attempt(path, lambda: reads.find_status(Path(path)))
         return status is not None and has_kind(status.st_mode)
 
     return look_up

@@ -22,7 +22,7 @@ def find_run_of(call: Call, optimizer_settings: Mapping[str, str], folder: RunFo
     for run in other_runs.take_offer(folder):
         # The other run's ledger, its log of trainings and saves, has a record of each such call.
         entries = Ledger(RunFolder(folder.root.parent / run.job).node(""), attempt=0, rank=0).read()
-        for training in call_history.replay(entries, rank=0):
+        for training in call_history.read_training_records(entries, rank=0):
             if training.finished or not _has_same_output(call, training):
                 continue
             # With `is_edited`, the new run differs only by an edit of the job file, so other settings are expected.

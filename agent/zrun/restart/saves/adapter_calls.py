@@ -108,7 +108,7 @@ def _save_staged(
     on_any_rank(has_published)  # another barrier: no rank adds to the save any more
     if has_published:
         extra_saves_of(rank).record_follow_up(staging.target)  # the callbacks may have added files
-        supersede(adapter, staging.target, step)
+        delete_superseded_saves(adapter, staging.target, step)
     return ExtraSaveOutcome(str(staging.target), problem)
 
 
@@ -142,7 +142,7 @@ def _save_shielded(
             # A folder that also holds older files is not zrun's to delete.
             if is_remote(path) or shield.is_new(Path(path)):
                 extras.record(path, step, requested=requested)
-            supersede(adapter, path, step)
+            delete_superseded_saves(adapter, path, step)
     return ExtraSaveOutcome(path, problem)
 
 
@@ -163,7 +163,7 @@ def _is_recorded_by_this_rank(path: str, step: int) -> bool:
     return rank == 0 or rank in numbers
 
 
-def supersede(adapter: SaveAdapter, path: str | Path, step: int) -> None:
+def delete_superseded_saves(adapter: SaveAdapter, path: str | Path, step: int) -> None:
     """Delete the extra saves that the complete checkpoint at `path` makes needless. See `superseded_by`."""
     rank = current_rank()
     extras = extra_saves_of(rank)

@@ -22,7 +22,14 @@ from zrun.core.host.file_system import free_bytes
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.saves.adapter_calls import NOT_SAVED, ExtraSaveOutcome, problem_of, save_extra, save_if_due, supersede
+from zrun.restart.saves.adapter_calls import (
+    NOT_SAVED,
+    ExtraSaveOutcome,
+    delete_superseded_saves,
+    problem_of,
+    save_extra,
+    save_if_due,
+)
 from zrun.restart.saves.cadence import EverySeconds, EverySteps
 from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.saves.save_interval import RISK_LIMIT_S, choose_interval
@@ -50,7 +57,7 @@ class ProgramSaver(Saver):
     """
 
     def __init__(self, rank: RankContext, adapter: SaveAdapter) -> None:
-        self.guard: Guard = Guard.calling(self._step_aside)
+        self.guard: Guard = Guard.with_error_handler(self._step_aside)
         self.timer: EverySteps | EverySeconds = EverySteps(None)
         self._rank = rank
         self._adapter = adapter
@@ -128,7 +135,7 @@ class ProgramSaver(Saver):
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the program saves its last step
         rank = self._rank
         job_step = self._training.step
-        rank.boundary = job_step  # if the next step raises, this becomes the next attempt's `save_at`
+        rank.last_savable_step = job_step  # if the next step raises, this becomes the next attempt's `save_at`
         is_timed = self.timer.due(job_step)
         # An earlier attempt raised after this step. A save here lets further retries begin just before the error.
         is_retry = job_step == rank.settings.save_at
@@ -155,7 +162,7 @@ class ProgramSaver(Saver):
     def _conclude(self, outcome: ExtraSaveOutcome, job_step: int) -> SaveStatus:
         """Report the save as complete if it has succeeded on every rank, and otherwise as failed. Collective."""
         rank = self._rank
-        problems = self._consensus.problems(outcome.problem or None)
+        problems = self._consensus.gather_errors(outcome.problem or None)
         if not problems:
             self._note_save(outcome.path)
             self._delete_superseded_extras()
@@ -191,7 +198,7 @@ class ProgramSaver(Saver):
             path, step = self._superseding_save
             self._superseding_save = None
             if is_remote(path) or Path(path).exists():
-                supersede(self._adapter, path, step)
+                delete_superseded_saves(self._adapter, path, step)
 
     def _has_room(self) -> bool:
         """Return whether the disk has room to spare. Some programs never delete a checkpoint."""

@@ -56,7 +56,7 @@ class SaveClock:
         self._step_durations: deque[float] = deque(maxlen=_MEASURED_STEPS)
         self._step_ended_at: float | None = None
         self._unsaved_s = 0.0
-        """The duration of the steps since a save was last completed or skipped. Only `warning` uses it."""
+        """The duration of the steps since a save was last completed or skipped. Only `take_unsaved_work_warning` uses it."""
         self._warned = False
 
     def resumed(self, step: int, disk_step: int) -> None:
@@ -122,7 +122,7 @@ class SaveClock:
         """Return whether an automatic checkpoint is due within `lead_s`, or a fifth of its interval if that is less."""
         return self.left_s() <= min(lead_s, _LEAD_SHARE * self._auto_interval_s)
 
-    def warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
+    def take_unsaved_work_warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
         """Return a warning, once, if more than RISK_LIMIT_S of training is or will be unsaved."""
         risk_s = self._unsaved_s
         if every_steps and len(self._step_durations) == _MEASURED_STEPS:

@@ -47,7 +47,7 @@ class Appends:
         self.own_dirs = list_own_folders()
         self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
-        self.emptied: set[str] = set()
+        self.emptied_paths: set[str] = set()
         """The real paths that the script has overwritten or deleted."""
 
     def on_event(self, event: FileEvent) -> None:
@@ -58,8 +58,8 @@ class Appends:
             self._on_metrics(event)
 
         if event.flags & os.O_TRUNC or event.is_removal:
-            if len(self.emptied) < _MAX_REMEMBERED:
-                self.emptied.add(name)  # for these operations, the name is already the real path
+            if len(self.emptied_paths) < _MAX_REMEMBERED:
+                self.emptied_paths.add(name)  # for these operations, the name is already the real path
             return
         if not event.flags & os.O_APPEND or len(self._reported_paths) >= _MAX_REPORTED:
             return
@@ -71,7 +71,7 @@ class Appends:
             return
         self._reported_paths.add(path)
         if (size := _size(path)) is not None:
-            self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied)
+            self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied_paths)
 
 
 class OpenOutputs:
@@ -113,7 +113,7 @@ class OpenOutputs:
     def _record_open_file(self, path: Path) -> None:
         if (
             path.name in self._appends.seen_base_names
-            or str(path) in self._appends.emptied
+            or str(path) in self._appends.emptied_paths
             or _NOT_DATA.search(str(path))
         ):
             return

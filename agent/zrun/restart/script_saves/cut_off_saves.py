@@ -3,8 +3,8 @@
 Many scripts resume from the checkpoint with the highest number. If a kill has left checkpoint-200 half written, they
 would fail on it at every restart. Once it is out of the way, they load checkpoint-100.
 
-A `Save` is all the `files` that the ranks wrote between two steps, and the `folders` that they made. `state_files` are
-those with training state, and `created` those that did not exist before.
+A `Save` is all the `files` that the ranks wrote between two steps, and the `created_folders` that they made. `state_files` are
+those with training state, and `created_paths` those that did not exist before.
 """
 
 import contextlib
@@ -15,13 +15,13 @@ from pathlib import Path
 
 from zrun.core.storage import moves
 from zrun.formats.script_saves import file_types, kept_files
-from zrun.formats.script_saves.saves import Save, missing
+from zrun.formats.script_saves.saves import Save, find_missing_file
 from zrun.restart.script_saves.latest import is_complete, without_trailing_files
 
 
 def find_defect(save: Save, saves: Sequence[Save]) -> str:
     """Say which file is truncated, or is missing although the job's other `saves` have it. Return "" if none is."""
-    lacking = missing(save, saves)
+    lacking = find_missing_file(save, saves)
     incomplete_names = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
     if incomplete_names:
         return f"has an incomplete {incomplete_names[0]}"
@@ -40,7 +40,7 @@ def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
 
     files = {path: kind for path, kind in save.files.items() if path not in checkpoint.files}
     needed_folders = {folder for path in checkpoint.state_files for folder in path.parents}
-    return replace(save, files=files, folders=save.folders - needed_folders)
+    return replace(save, files=files, created_folders=save.created_folders - needed_folders)
 
 
 def set_aside(save: Save, preserved: Path) -> list[Path]:
@@ -49,8 +49,10 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     Several ranks may call this at once. Files that the save overwrote stay, since nothing older would replace them.
     """
     # A folder such as checkpoint-200 moves as a whole, as the script may choose it by its number even if it is empty.
-    folders = [folder for folder in save.folders if re.search(r"\d", folder.name) and _belongs_to(folder, save)]
-    other_files = [path for path in save.files if path in save.created and not any(map(path.is_relative_to, folders))]
+    folders = [folder for folder in save.created_folders if re.search(r"\d", folder.name) and _belongs_to(folder, save)]
+    other_files = [
+        path for path in save.files if path in save.created_paths and not any(map(path.is_relative_to, folders))
+    ]
     outermost_folders = [folder for folder in folders if folder.parent not in folders]
 
     moved = []

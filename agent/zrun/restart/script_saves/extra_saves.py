@@ -40,13 +40,13 @@ class ExtraSaves:
 
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
-        self.training = ""
+        self.training_id = ""
         """Names the current training, if that is known."""
-        self.untracked: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.pause_file_tracking: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
         self.file_listeners: list[Callable[[FileEvent], object]] = []
         """The tracker's listeners, kept here so that a save adapter can follow the file operations of its save."""
-        self.deleted: set[Path] = set()
+        self.deleted_paths: set[Path] = set()
         """The extra saves that this process has deleted."""
 
         self._records: list[ExtraRecord] = []
@@ -122,7 +122,7 @@ class ExtraSaves:
         """Update the record of a save, after the program's callbacks or zrun have added files to it."""
         name = name_of(path)
         record = self._newest_at(name)
-        with suppress(OSError), self.untracked():
+        with suppress(OSError), self.pause_file_tracking():
             if (files := take_inventory(name)) != record.files:
                 self._enter(record._replace(files=files, stamp=stamp_of(Path(name))))
 
@@ -135,14 +135,14 @@ class ExtraSaves:
         if self.ledger is not None:
             self.ledger.append(_SAVED, **record._asdict())
 
-    def recognize(self, path: Path, step: int) -> None:
+    def note_other_ranks_save(self, path: Path, step: int) -> None:
         """Know of an extra save that another rank has recorded, and will delete."""
         record = ExtraRecord(name_of(path), step, series=None, requested=False, stamp=None, facts={}, files=None)
         self._records.append(record)
 
     def _series_of(self, name: str) -> str:
         """Return the save's training, or else its parent folder. Only a save of the same series can replace it."""
-        return self.training or name.rpartition("/")[0]
+        return self.training_id or name.rpartition("/")[0]
 
     # Deleting
 
@@ -168,7 +168,7 @@ class ExtraSaves:
         """Delete those that a save of `step` replaces, and say which went and which stay. A failure is a warning."""
         for name in names:
             try:
-                with self.untracked():
+                with self.pause_file_tracking():
                     was_deleted = self._try_to_delete(name, step, delete_remote)
                 if was_deleted:
                     self.rank.say(f"deleted {name}: it was saved at zrun's request, and a newer checkpoint is complete")
@@ -204,7 +204,7 @@ class ExtraSaves:
 
     def _delete_local(self, path: Path) -> None:
         self.scratch.discard(path)
-        self.deleted.add(path)
+        self.deleted_paths.add(path)
         for companion in path.parent.glob(f".{glob.escape(path.name)}.zrun-*"):  # ZrunCallback's seal and rank files
             companion.unlink(missing_ok=True)
 

@@ -47,7 +47,7 @@ class FileEvent:
     """The flags of a call of `open`."""
     kind: Kind = Kind.OTHER
     """The kind of the file that a WRITE or a MOVE produces."""
-    holds: Holds | None = None
+    state_parts: Holds | None = None
     """The parts of the training state in a written file, if zrun has seen the saved value."""
     target: Path | None = None
     """The destination of a MOVE."""
@@ -89,7 +89,7 @@ def list_own_folders() -> tuple[str, ...]:
     places = list(env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values())
     if drill := env.get(env.DRILL):
         with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
-            places.append(str(Drill.from_json(drill).traces))
+            places.append(str(Drill.from_json(drill).traces_dir))
     return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
 
 

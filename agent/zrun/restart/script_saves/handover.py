@@ -44,7 +44,7 @@ class Handover:
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry], backup_dir: Path) -> None:
-        self.passed: Checkpoint | None = None
+        self.passed_checkpoint: Checkpoint | None = None
         """The checkpoint that zrun has told the script to resume from."""
         self._rank = rank
         self._ledger = ledger
@@ -54,7 +54,7 @@ class Handover:
         """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
 
         self.option: Option | None = None
-        self.suggestion = ""
+        self.suggested_restart_args = ""
         """What `restart.args` might be, if the script's options tell."""
         self.trial = OptionTrial(rank, ledger, entries)
         """Chooses this attempt's value for the option, and judges whether the script has accepted it."""
@@ -68,8 +68,8 @@ class Handover:
     @cached_property
     def newest(self) -> Checkpoint | None:
         """The newest complete checkpoint of the earlier attempts."""
-        # `insist` retries after an error of the storage.
-        return reads.insist("the script's checkpoint", lambda: latest.newest_complete(self._saves))
+        # `read_or_fail_attempt` retries after an error of the storage.
+        return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(self._saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
         """Return whether all nodes see the same ledger of that attempt, and the same `path`.
@@ -113,7 +113,7 @@ class Handover:
             return
 
         # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
-        first_path = min(save.created, default=None)  # a folder sorts before its files
+        first_path = min(save.created_paths, default=None)  # a folder sorts before its files
         if not self.is_shared(save.id.attempt, first_path):
             return
 
@@ -135,10 +135,10 @@ class Handover:
         is_export = self.newest is not None and self.newest.is_export
         return is_export and any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
 
-    def filled(self, arguments: str, checkpoint: Checkpoint) -> None:
+    def note_option_filled(self, arguments: str, checkpoint: Checkpoint) -> None:
         """Note that the script's resume option now has `arguments`, which stand for `checkpoint`."""
         self.trial.begin(arguments, checkpoint)
-        self.passed = checkpoint
+        self.passed_checkpoint = checkpoint
 
     # Advice for the user
 
@@ -162,7 +162,7 @@ class Handover:
 
     def suggest_arguments(self) -> str:
         """Guess what `restart.args` would be for this script."""
-        return self.suggestion or resume_names.guess_arguments(sys.argv[1:])
+        return self.suggested_restart_args or resume_names.guess_arguments(sys.argv[1:])
 
     @property
     def advice(self) -> str:
@@ -179,7 +179,7 @@ class Handover:
 
         is_export = self.newest is not None and self.newest.is_export
         # Asking for arguments is of no use if the script has refused the export, or shows no option that might load it.
-        if self._is_export_refused() or (is_export and not self.suggestion):
+        if self._is_export_refused() or (is_export and not self.suggested_restart_args):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
         setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
         example = self.suggest_arguments()
@@ -191,10 +191,15 @@ class Handover:
 
     def for_worker(self) -> dict[str, Any]:
         """Return what the script's command line has led to, for `adopt` in a process that the script starts."""
-        return {"passed": self.passed, "option": self.option, "suggestion": self.suggestion, **self.trial.for_worker()}
+        return {
+            "passed": self.passed_checkpoint,
+            "option": self.option,
+            "suggestion": self.suggested_restart_args,
+            **self.trial.for_worker(),
+        }
 
     def adopt(self, inherited: dict[str, Any]) -> None:
-        self.passed = inherited["passed"]
+        self.passed_checkpoint = inherited["passed"]
         self.option = inherited["option"]
-        self.suggestion = inherited["suggestion"]
-        self.trial.adopt(inherited, self.passed)
+        self.suggested_restart_args = inherited["suggestion"]
+        self.trial.adopt(inherited, self.passed_checkpoint)

@@ -42,10 +42,10 @@ _installed: list[Tracker] = []
 
 def current() -> Tracker | None:
     """Return the tracker of this process, if it is active."""
-    return _installed[0] if _installed and _installed[0].active else None
+    return _installed[0] if _installed and _installed[0].is_tracking_thread else None
 
 
-def installed() -> Tracker | None:
+def installed_tracker() -> Tracker | None:
     """Return the tracker of this process, even while it is paused."""
     return _installed[0] if _installed else None
 
@@ -57,10 +57,10 @@ def install(patches: Patches, rank: RankContext) -> None:
     try:
         _install(patches, rank)
     except UnreadableError as error:
-        if rank.spawned:
+        if rank.is_spawned_worker:
             raise
         # The rank cannot report an error yet, so raise it later, just before the script starts.
-        script_hooks_of(rank).preparing.insert(0, partial(_raise, error))
+        script_hooks_of(rank).prepare_callbacks.insert(0, partial(_raise, error))
 
 
 def _raise(error: Exception, _arguments: list[str]) -> None:
@@ -85,15 +85,15 @@ def _install(patches: Patches, rank: RankContext) -> None:
 
     # An extra save must hide zrun's own file operations from the tracker, and listen to those of the script.
     extras = extra_saves_of(rank)
-    extras.untracked = tracker.paused
+    extras.pause_file_tracking = tracker.paused
     extras.file_listeners = tracker.listeners
 
-    if not rank.spawned:  # for a worker that the script has spawned, its rank has done this
+    if not rank.is_spawned_worker:  # for a worker that the script has spawned, its rank has done this
         with Guard("the search for a save that was cut off", rank.warn):
             _repair_earlier_output(tracker)
             # If the previous attempt's set-up has failed because the output folder exists, this renames that folder.
-            tracker.output.set_aside()
-    patches.listen(_audit)
+            tracker.earlier_output_handler.set_aside()
+    patches.on_audit_events(_audit)
 
 
 def _remember_write(event: FileEvent) -> None:
@@ -103,9 +103,9 @@ def _remember_write(event: FileEvent) -> None:
 
 
 def _repair_earlier_output(tracker: Tracker) -> None:
-    """Clear up what a killed attempt may have left half done. `insist` and `retry` repeat a call after an I/O error."""
+    """Clear up what a killed attempt may have left half done. `read_or_fail_attempt` and `retry` repeat a call after an I/O error."""
     # An output folder may still be renamed.
-    reads.insist("the job's earlier output", tracker.output.recover)
+    reads.read_or_fail_attempt("the job's earlier output", tracker.earlier_output_handler.restore_set_aside_folders)
     # An extra save may have left its hidden folder, and files of the script that it had moved out of the way.
     extra_saves_of(tracker.rank).take_over(tracker.entries)
     held_files.put_back_all(tracker.entries, tracker.rank.say)
@@ -142,7 +142,7 @@ def session_begins() -> None:
             tracker.ledger.append("session")
         # In a worker that the script has spawned, the Session creates a RankContext of its own. So tell the tracker's
         # context that a Session counts the steps, and tell the agent to expect no steps in this heartbeat block.
-        if tracker.rank.spawned:
+        if tracker.rank.is_spawned_worker:
             training_of(tracker.rank).use_session()
             tracker.rank.raise_flag(Flag.REPLACED)
             if tracker.rank.rank == 0:
@@ -181,13 +181,13 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
     if failure is not None and own_errors.is_recorded(tracker.entries, failure):
         # Recording it for this attempt too tells the next one that the resume option has worked.
         own_errors.record(tracker.ledger, failure, tracker.paused)
-        tracker.output.set_up_passed()
+        tracker.earlier_output_handler.set_up_passed()
         return None
 
-    replacement_error = tracker.output.script_ended(error, resumption) or resumption.script_ended(error)
+    replacement_error = tracker.earlier_output_handler.script_ended(error, resumption) or resumption.script_ended(error)
     if replacement_error is not None:
         return replacement_error
-    if failure is not None and (resumption.stepped or resumption.workers_have_stepped()):
+    if failure is not None and (resumption.has_taken_step or resumption.workers_have_stepped()):
         own_errors.record(tracker.ledger, failure, tracker.paused)
     return None
 
@@ -196,4 +196,4 @@ def expect_resume(checkpoint: str | Path, reload: Reload | None = None) -> None:
     """Call on every rank when zrun has chosen a checkpoint that the script or its framework wrote. See `Resume`."""
     if (tracker := current()) is not None and (path := real_path(checkpoint)):
         with tracker.guard, tracker.paused():
-            tracker.resumption.expect(path, reload)
+            tracker.resumption.schedule_resume_check(path, reload)

@@ -20,8 +20,8 @@ from typing import Final
 
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds
-from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, missing
-from zrun.formats.script_saves.separate_saves import narrow
+from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, find_missing_file
+from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.script_saves.save_names import names_of
 
 PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
@@ -49,7 +49,7 @@ class Checkpoint:
     """The number in its name, such as 500 for `ckpt-500.pt`. None if it is unclear which number that is."""
     is_export: bool = False
 
-    def fill(self, word: str) -> str:
+    def fill_placeholders(self, word: str) -> str:
         """Replace the placeholders of `restart.args`."""
         values = {
             "checkpoint": self.path,
@@ -61,9 +61,9 @@ class Checkpoint:
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Return the newest complete save among those that hold the most of the training."""
-    # A save may include more than its checkpoint. Drop the files that followed it, and with `narrow` unrelated folders.
-    saves = [narrow(without_trailing_files(save, saves), saves) for save in saves]
-    usable = [save for save in reversed(saves) if save.state_files and not save.damaged]
+    # A save may include more than its checkpoint. Drop the files that followed it, and with `narrow_to_checkpoint` unrelated folders.
+    saves = [narrow_to_checkpoint(without_trailing_files(save, saves), saves) for save in saves]
+    usable = [save for save in reversed(saves) if save.state_files and not save.has_lost_files]
 
     # Drop the saves that are known to hold less than another, such as an export beside a full checkpoint.
     fullest_contents = max(filter(None, map(_contents, usable)), key=_fullness, default=None)
@@ -96,7 +96,9 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     contents_of_others = Holds(0)
     for path in save.state_files:
         if path not in trailing_files:
-            contents_of_others |= save.holds.get(path, Holds.WEIGHTS)  # a file that zrun has not seen may be weights
+            contents_of_others |= save.contents_by_file.get(
+                path, Holds.WEIGHTS
+            )  # a file that zrun has not seen may be weights
     # Unless the other files are a full checkpoint, an intact trailing file may be needed. It may be an optimizer's
     # state that only some saves include. So leave out only the truncated ones.
     if contents_of_others != Holds.WEIGHTS | Holds.OPTIMIZER:
@@ -107,7 +109,11 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
 def _contents(save: Save) -> Holds | None:
     """Return the parts of the training state that the save holds, or None unless zrun has seen all of it."""
     files = save.state_files
-    return reduce(or_, (save.holds[path] for path in files)) if save.holds.keys() >= set(files) else None
+    return (
+        reduce(or_, (save.contents_by_file[path] for path in files))
+        if save.contents_by_file.keys() >= set(files)
+        else None
+    )
 
 
 def _fullness(contents: Holds) -> tuple[Holds, Holds]:
@@ -122,7 +128,7 @@ def _is_named_as_best(save: Save) -> bool:
 def is_complete(save: Save, saves: Sequence[Save]) -> bool:
     """Whether the save has every file that similar `saves` have, and none of the checked files is truncated."""
     files = save.state_files[:_CHECKED_FILES] if save.finished else save.state_files
-    return missing(save, saves) is None and all(map(file_types.is_complete, files))
+    return find_missing_file(save, saves) is None and all(map(file_types.is_complete, files))
 
 
 def _size(save: Save) -> float:

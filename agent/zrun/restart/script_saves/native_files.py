@@ -3,7 +3,7 @@
 The *tracker* records the script's saves and loads, so that zrun can tell whether a restart has resumed. It learns of
 most files through audit events. This module wraps `torch.save`, safetensors and `dcp.async_save` to report the rest.
 
-While the tracker is paused, it ignores file events. `hooks.current()` then returns None, but `hooks.installed()` still
+While the tracker is paused, it ignores file events. `hooks.current()` then returns None, but `hooks.installed_tracker()` still
 returns the tracker.
 """
 
@@ -25,7 +25,7 @@ from zrun.watch.steps.optimizers import optimizer_steps_of
 
 
 def install_torch(patches: Patches, rank: RankContext) -> None:
-    if (tracker := hooks.installed()) is not None:
+    if (tracker := hooks.installed_tracker()) is not None:
         # `Archives` follows the zip files that the script opens, because it may save into one of their members.
         tracker.listeners.insert(0, rank.part(Archives).on_event)
     patches.around("save", partial(_save, ("obj", "f")))
@@ -39,7 +39,7 @@ def install_safetensors(patches: Patches, _rank: RankContext) -> None:
 
 
 def install_dcp(patches: Patches, _rank: RankContext) -> None:
-    if (tracker := hooks.installed()) is not None:
+    if (tracker := hooks.installed_tracker()) is not None:
         patches.observe("async_save", partial(_async_save, tracker), tracker.guard)
 
 
@@ -47,7 +47,7 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
     """Observe a call of `dcp.async_save`, which runs at the `yield`, and tell the tracker when its save ends."""
     place = kwargs.get("checkpoint_id") or getattr(kwargs.get("storage_writer"), "path", None)
     folder = real_path(place)
-    if not tracker.active or folder is None or "://" in str(place):
+    if not tracker.is_tracking_thread or folder is None or "://" in str(place):
         return
     with tracker.paused():
         save = tracker.recorder.begin_async_save(folder)
@@ -73,7 +73,7 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     write = partial(original, *args, **kwargs)
     if isinstance(file, str | os.PathLike):
         # If the disk is full, zrun frees the space that it holds there, and the write is repeated.
-        write = partial(room.retrying, write, file)
+        write = partial(room.retry_if_disk_full, write, file)
 
     tracker = hooks.current()
     if tracker is None:
@@ -89,7 +89,7 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
     """Tell the tracker that `value` is about to be written to `file`, which is a path or a stream."""
     path = real_path(file) or real_path(getattr(file, "name", None))
     # A stream without a name may be a member of a zip file that this thread has just created.
-    archive = tracker.rank.part(Archives).behind(file) if path is None else None
+    archive = tracker.rank.part(Archives).find_for_stream(file) if path is None else None
     if archive is not None:
         path = archive.path
     if path is None or path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
@@ -97,7 +97,9 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
 
     # `holds` says whether the value has weights, an optimizer's state or both. Weights are recognized by their shapes.
     trained_shapes = {
-        tuple(parameter.shape) for group in optimizer_steps_of(tracker.rank).optimized() for parameter in group
+        tuple(parameter.shape)
+        for group in optimizer_steps_of(tracker.rank).parameters_per_optimizer()
+        for parameter in group
     }
     holds = file_types.contents_of(value, trained_shapes) if trained_shapes else None
 
@@ -107,13 +109,13 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
         # The event is about the whole zip file, so it also counts what the earlier members hold.
         holds = archive.add(holds)
         kind = Kind.STATE if holds else kind
-    tracker.report(FileEvent(Operation.WRITE, path, kind=kind, holds=holds))
+    tracker.report(FileEvent(Operation.WRITE, path, kind=kind, state_parts=holds))
 
 
 def _reporting_reads(original: Any) -> type:
     """Return a stand-in for safetensors' `safe_open` that reports each file as read."""
 
-    @dynamo.hidden
+    @dynamo.hide_from_compiler
     def report(filename: Any) -> None:
         if isinstance(filename, str | os.PathLike):
             hooks.report(FileEvent(Operation.READ, os.fsdecode(filename)))
@@ -121,7 +123,7 @@ def _reporting_reads(original: Any) -> type:
     class Proxy(type):
         """The native class cannot be subclassed, and a function would break annotations and isinstance."""
 
-        @dynamo.skipped
+        @dynamo.never_compile_frame
         def __call__(cls, filename: Any, *args: Any, **kwargs: Any) -> Any:
             report(filename)
             return original(filename, *args, **kwargs)

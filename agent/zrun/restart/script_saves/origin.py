@@ -26,7 +26,7 @@ class OriginFinder:
         self._writes: deque[Path] = deque(maxlen=_MAX_FILES)
 
     def on_event(self, event: FileEvent) -> None:
-        if self._resumption.stepped or self._resumption.checkpoints or len(self._reads) >= _MAX_FILES:
+        if self._resumption.has_taken_step or self._resumption.checkpoints or len(self._reads) >= _MAX_FILES:
             return
 
         if event.operation is not Operation.READ:

@@ -1,6 +1,6 @@
 """Keeps an incomplete extra save from being taken for a checkpoint, on storage that cannot rename a folder.
 
-There, a save is moved into place, or deleted, file by file, and a kill can leave a part of it. So `changing` first
+There, a save is moved into place, or deleted, file by file, and a kill can leave a part of it. So `guarding_against_partial_save` first
 writes a manifest of its files to a hidden `scratch` folder. The next attempt calls `remove_partial` for that folder,
 which removes the save if it has only some of the listed files, and no others.
 """
@@ -20,7 +20,7 @@ _COMPARED_BYTES: Final = 1 << 20
 
 
 @contextmanager
-def changing(path: Path, scratch: Path, *, source: Path | None = None) -> Iterator[None]:
+def guarding_against_partial_save(path: Path, scratch: Path, *, source: Path | None = None) -> Iterator[None]:
     """Surround the move of a save from `source` to `path`, or without a source its deletion. Raises OSError."""
     scratch.mkdir(exist_ok=True)
     manifest = {"path": str(path), "source": str(source or ""), "sizes": _sizes_of(source or path)}

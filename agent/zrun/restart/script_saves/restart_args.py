@@ -61,8 +61,8 @@ def _on_this_node(rank: RankContext) -> list[str]:
                 return words if tracker.can_resume() else []
             # Saves are *mixed* if several process groups have made them. No one checkpoint would suit all of those.
             if not tracker.handover.has_mixed_saves and (checkpoint := tracker.handover.newest) is not None:
-                tracker.handover.passed = checkpoint  # to check later that the script has resumed from it
-                return [checkpoint.fill(word) for word in words]
+                tracker.handover.passed_checkpoint = checkpoint  # to check later that the script has resumed from it
+                return [checkpoint.fill_placeholders(word) for word in words]
     return []
 
 

@@ -72,7 +72,7 @@ class _Filler:
                 action = self._find(parser, namespace, command_line)
                 # `awaits_read` holds while an earlier attempt's checkpoint may still be loaded.
                 if action is not None and self._may_fill and tracker.resumption.awaits_read:
-                    self._fill(parser, namespace, action, saved_files=tracker.earlier)
+                    self._fill(parser, namespace, action, saved_files=tracker.earlier_files)
         return parse_result
 
     def _is_scripts_parser(self, words: list[str]) -> bool:
@@ -89,10 +89,10 @@ class _Filler:
         handover = self._handover
         action = find_option(parser, namespace, command_line)
         if action is not None:
-            handover.suggestion = suggest_arguments(action)
+            handover.suggested_restart_args = suggest_arguments(action)
             if values_for(action, _ANY_CHECKPOINT):
                 handover.option = Option(spelling_of(action), is_set=False)
-        elif handover.passed is None:
+        elif handover.passed_checkpoint is None:
             # zrun has passed no checkpoint, so an option that is set was set by the user or by a default.
             for option in resume_options(parser):
                 if not is_unset(option, namespace):
@@ -122,7 +122,7 @@ class _Filler:
         for values in candidates[first_index:]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
                 action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse
-                self._handover.filled(shlex.join([option, *values]), checkpoint)
+                self._handover.note_option_filled(shlex.join([option, *values]), checkpoint)
                 return
 
 

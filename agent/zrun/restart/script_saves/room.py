@@ -40,12 +40,12 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
     `target` is the path that the script was writing, if the caller knows it.
     """
     rank = current_rank()
-    if error is None or rank.child:  # a forked child must not delete its rank's files
+    if error is None or rank.is_forked_child:  # a forked child must not delete its rank's files
         return False
 
     with Guard("freeing of disk space", rank.warn):
-        # `examine` also notes its result on the exception, where the error report finds it.
-        write = failed_writes.examine(with_causes(error), target)
+        # `find_failed_write` also notes its result on the exception, where the error report finds it.
+        write = failed_writes.find_failed_write(with_causes(error), target)
         if write is None:  # the error has nothing to do with disk space
             return False
         affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, write)]
@@ -59,14 +59,14 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
             return True
 
         # The disk has room by now, perhaps because another rank has just freed space, so a second write may succeed.
-        # Only `retrying` passes a `target`. Other callers may not write again, so the warning could be untrue for them.
+        # Only `retry_if_disk_full` passes a `target`. Other callers may not write again, so the warning could be untrue for them.
         if target is not None:
             rank.warn(f"writing {write.file} has failed although its disk has room, so zrun calls the save once more")
         return True
     return False  # the guard has turned an error into a warning
 
 
-def retrying(write: Callable[[], _T], target: object = None) -> _T:
+def retry_if_disk_full(write: Callable[[], _T], target: object = None) -> _T:
     """Call `write`, and once more if `make_room` says so.
 
     `write` must be safe to repeat on one rank alone: it overwrites its file, and uses no collective. Pass that file as
@@ -84,7 +84,7 @@ def retrying(write: Callable[[], _T], target: object = None) -> _T:
         return write()
     except Exception as error:
         with Guard("the check for a full disk", current_rank().warn):
-            failed_writes.examine(with_causes(error), target)  # for the error report
+            failed_writes.find_failed_write(with_causes(error), target)  # for the error report
         raise
 
 

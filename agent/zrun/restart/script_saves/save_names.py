@@ -4,8 +4,8 @@
     out/ckpt-20.pt, beside other saves               out/ckpt-20.pt    20
     out/step-20/model.pt, out/step-20/optimizer.pt   out/step-20       20
 
-A `Save` is all the files that the ranks wrote between two steps, and the `folders` that they made. Its `state_files`
-are those with training state, and `holds` says for each whether zrun saw weights or an optimizer in it.
+A `Save` is all the files that the ranks wrote between two steps, and the `created_folders` that they made. Its `state_files`
+are those with training state, and `contents_by_file` says for each whether zrun saw weights or an optimizer in it.
 """
 
 import os
@@ -55,7 +55,9 @@ def _full_file(save: Save) -> Path | None:
     """Return a file that has all of the save's state, or None if that is split among files or among ranks."""
     files = save.state_files
     # If zrun has seen weights in no file, it has missed some contents, so its observations are ignored.
-    holds = save.holds if any(contents & Holds.WEIGHTS for contents in save.holds.values()) else {}
+    holds = (
+        save.contents_by_file if any(contents & Holds.WEIGHTS for contents in save.contents_by_file.values()) else {}
+    )
     # With model.pt and optimizer.pt, this is WEIGHTS | OPTIMIZER, and neither file is full.
     everything = reduce(or_, (holds.get(path, 0) for path in files))
     # A file of unknown contents counts as full. A .distcp file never does: it is a shard of a distributed checkpoint.
@@ -70,7 +72,7 @@ def _full_file(save: Save) -> Path | None:
 
 def _has_own_folder(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
     """Whether a save has created `folder` or it is named like a checkpoint, and no other save has state in it."""
-    is_save_folder = any(folder in other.folders for other in saves) or file_types.is_named_checkpoint(folder)
+    is_save_folder = any(folder in other.created_folders for other in saves) or file_types.is_named_checkpoint(folder)
     files_of_others = (path for other in saves if other is not save for path in other.state_files)
     return is_save_folder and not any(path.is_relative_to(folder) for path in files_of_others)
 

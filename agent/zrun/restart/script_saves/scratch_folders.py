@@ -46,7 +46,7 @@ class ScratchFolders:
         self.record(trash)
         if not moves.try_rename(path, trash):
             # The folder cannot be renamed. Mark it while deleting it in place, so the next attempt can finish.
-            with partial_saves.changing(path, trash):
+            with partial_saves.guarding_against_partial_save(path, trash):
                 moves.remove_files(path)
         moves.remove_files(trash)
 

@@ -77,9 +77,9 @@ class Shield:
     def _on_event(self, event: FileEvent) -> None:
         if self._thread != threading.get_ident():
             return
-        if event.is_removal and event.path in self._extras.deleted and not os.path.lexists(event.path):
+        if event.is_removal and event.path in self._extras.deleted_paths and not os.path.lexists(event.path):
             # The program deletes an extra save that zrun has deleted already. Recreate the path, or the call fails.
-            self._extras.deleted.discard(event.path)
+            self._extras.deleted_paths.discard(event.path)
             event.recreate()
         elif self._forced:
             self._prepare_undo(event)
@@ -149,7 +149,7 @@ class Shield:
         """Call after a forced save that has succeeded on all ranks, and after any other call. Raises OSError."""
         if self._held and self._forced:
             self._note(RELEASED)
-        with self._extras.untracked():
+        with self._extras.pause_file_tracking():
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
                     # The path is a checkpoint that the forced save has deleted, or an extra save that was hidden.
@@ -163,7 +163,7 @@ class Shield:
 
     def undo(self) -> None:
         """Call after a forced save that has failed. Raises OSError."""
-        with self._extras.untracked():
+        with self._extras.pause_file_tracking():
             for path in reversed(self._created):
                 with suppress(OSError):  # it has been renamed, or holds files of others
                     if path.is_dir():

@@ -1,7 +1,7 @@
 """Lets the program write an extra save in a hidden folder, and moves it to its final path once it is complete.
 
 An *extra save* is a checkpoint that the program writes at zrun's request. `ExtraSaves` keeps the list of them. Inside
-its `untracked()`, file operations are zrun's own, and are not recorded as the script's.
+its `pause_file_tracking()`, file operations are zrun's own, and are not recorded as the script's.
 """
 
 import os
@@ -63,7 +63,7 @@ class Staging:
         """
         if not os.path.lexists(self.path):
             raise FileNotFoundError(f"the program has written nothing to {self.path}")
-        with self._extras.untracked():
+        with self._extras.pause_file_tracking():
             if self.target in self._extras:  # an earlier attempt has reached this step too
                 if obstacle := self.obstacle():
                     raise FileExistsError(obstacle)
@@ -79,8 +79,8 @@ class Staging:
             fsync_folder(self.target.parent)
 
     def _move_files(self) -> None:
-        """Publish file by file where a rename is impossible. `changing` leaves a note in case a kill interrupts it."""
-        with partial_saves.changing(self._real_target, self.folder, source=self.path):
+        """Publish file by file where a rename is impossible. `guarding_against_partial_save` leaves a note in case a kill interrupts it."""
+        with partial_saves.guarding_against_partial_save(self._real_target, self.folder, source=self.path):
             moves.move_files(self.path, self.target)
         # The record tells later whether the files have changed. Update it, because a bucket may give them new times.
         self._extras.record_follow_up(self.target)
@@ -96,12 +96,14 @@ class Staging:
         The rename is tried without looking first, because NFS may still show a name that rank 0 has renamed.
         """
         try:
-            with self._extras.untracked():
+            with self._extras.pause_file_tracking():
                 self.path.rename(self.target)
                 _sync(self.target)
                 self._extras.record(self.target, step, requested=requested)
         except OSError:
-            self._extras.recognize(self.target, step)  # another rank has recorded the save, and will delete it
+            self._extras.note_other_ranks_save(
+                self.target, step
+            )  # another rank has recorded the save, and will delete it
             return False
         return True
 
@@ -112,14 +114,14 @@ class Staging:
         renamed and not deleted, because something other than this save may have written it.
         """
         if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
-            with suppress(OSError), self._extras.untracked():
+            with suppress(OSError), self._extras.pause_file_tracking():
                 aside = self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}")
                 moves.move(self.target, aside)
                 self._extras.rank.say(f"{self.target} appeared during a save that failed; renamed to {aside.name}")
         self.clean_up()
 
     def clean_up(self) -> None:
-        with self._extras.untracked():
+        with self._extras.pause_file_tracking():
             shutil.rmtree(self.folder, ignore_errors=True)
 
     def final_name(self, path: Path) -> Path:

@@ -59,9 +59,9 @@ class Tracker:
         self.rank = rank
         self.ledger = ledger
         self.guard = Guard("checkpoint tracking", rank.warn)
-        self.entries = held_files.without_undone(ledger.earlier())
+        self.entries = held_files.without_undone(ledger.read_earlier_attempts())
         """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
-        self.earlier = history.replay(self.entries)
+        self.earlier_files = history.existing_saved_files(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._backups = Backups(rank, run_dir / kept_files.STORE)
         """Keeps earlier files that the script is about to overwrite or delete."""
@@ -73,10 +73,10 @@ class Tracker:
         self.handover = Handover(rank, ledger, self.entries, self._backups.folder)
         """Passes a restarted script its checkpoint."""
         # The evidence is which checkpoints this process and the others have read.
-        evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier)
-        self.output = EarlierOutput(rank, ledger, self.entries, self.handover, evidence.checkpoints)
-        """Renames an output folder whose existence makes the set-up fail. Its `is_over` marks the end of the set-up."""
-        self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.output)
+        evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier_files)
+        self.earlier_output_handler = EarlierOutput(rank, ledger, self.entries, self.handover, evidence.checkpoints)
+        """Renames an output folder whose existence makes the set-up fail. Its `is_set_up_over` marks the end of the set-up."""
+        self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.earlier_output_handler)
         """Decides whether the script has loaded its checkpoint. It may first take a few steps, a *warm-up*."""
 
         # The check of the restored state and the count of steps both depend on what the script has loaded.
@@ -84,25 +84,27 @@ class Tracker:
         optimizer_steps_of(rank).follow_resume(self.resumption)
         self._uncounted = UncountedSaves(rank, ledger, self.entries)
         """Follows the files of a script whose steps zrun cannot count."""
-        self._training.protection.has_loaded = self._has_loaded
+        self._training.protection_reporter.has_loaded = self._has_loaded
 
         # The training: recording the new saves, and protecting the earlier ones.
         run = RunFolder(run_dir.resolve())
-        self.ignored = [run.audit, run.batches]
+        self.ignored_dirs = [run.resume_audit_dir, run.batches]
         """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
-        self.recorder = SaveRecorder(rank, ledger, self.resumption, earlier=self.earlier, ignored=self.ignored)
+        self.recorder = SaveRecorder(
+            rank, ledger, self.resumption, earlier=self.earlier_files, ignored=self.ignored_dirs
+        )
         """Decides which new files belong to a save, and to that of which step."""
         self.finished_saves = FinishedSaves()
         self._removed = RemovedSaves(rank, ledger, self.entries)
         """Keeps the saves that a restarted script's set-up removes, so that they can be put back."""
-        # This part updates `earlier` and the recorder's files as the script writes, renames and deletes.
+        # This part updates `earlier_files` and the recorder's files as the script writes, renames and deletes.
         operations = FileOperations(
             rank,
             ledger,
-            self.earlier,
+            self.earlier_files,
             recorder=self.recorder,
             resumption=self.resumption,
-            output=self.output,
+            output=self.earlier_output_handler,
             backups=self._backups,
             removed=self._removed,
         )
@@ -112,7 +114,7 @@ class Tracker:
         self.open_outputs = OpenOutputs(rank, ledger, self.appends)
         self.open_outputs.warn_of_rerun(self.entries)
         self.listeners: list[Callable[[FileEvent], object]] = [
-            self.output.on_event,
+            self.earlier_output_handler.on_event,
             self.appends.on_event,
             self._uncounted.on_event,
             operations.on_event,
@@ -120,10 +122,10 @@ class Tracker:
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
 
     @property
-    def active(self) -> bool:
-        """Whether to report this thread's file operations. A `child` process, such as a loader worker, does not."""
+    def is_tracking_thread(self) -> bool:
+        """Whether to report this thread's file operations. A `is_forked_child` process, such as a loader worker, does not."""
         is_paused = getattr(self._thread, "paused", False)
-        return not (self._training.uses_session or self.rank.child or self.guard.disabled or is_paused)
+        return not (self._training.uses_session or self.rank.is_forked_child or self.guard.disabled or is_paused)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -144,9 +146,9 @@ class Tracker:
 
     def set_up_passed(self) -> None:
         """End the set-up. Call it before zrun or a framework looks for a checkpoint, or else at the first update."""
-        if not self.output.is_over and self.active:
+        if not self.earlier_output_handler.is_set_up_over and self.is_tracking_thread:
             with self.guard, self.paused():
-                self.output.set_up_passed()
+                self.earlier_output_handler.set_up_passed()
 
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state, and put back the saves that the set-up has removed."""
@@ -154,31 +156,31 @@ class Tracker:
         with self.guard, self.paused():
             if restored_paths := self._removed.put_back(self._training.step):
                 # These count as files of earlier attempts again. The ledger has what was known of them.
-                files = history.replay(held_files.without_undone(self.ledger.read()))
-                self.earlier.update({path: files[path] for path in restored_paths if path in files})
+                files = history.existing_saved_files(held_files.without_undone(self.ledger.read()))
+                self.earlier_files.update({path: files[path] for path in restored_paths if path in files})
 
     def before_update(self, _optimizer: object) -> None:
         """End the set-up, follow a warm-up, and record which saves are finished."""
-        if not self.output.is_over:
+        if not self.earlier_output_handler.is_set_up_over:
             self.set_up_passed()
-        if self.resumption.needs_updates and self.active:
+        if self.resumption.needs_updates and self.is_tracking_thread:
             with self.guard, self.paused():
                 self.resumption.before_update()
 
-        # `open_steps` has the steps whose saves may be unfinished. Say that the rank has saved after step 100. Once it
+        # `unfinished_save_steps` has the steps whose saves may be unfinished. Say that the rank has saved after step 100. Once it
         # has completed step 101, that save is finished, here and on the ranks that it trains with. The entry
         # "continued" records that.
-        if not self.recorder.open_steps:
+        if not self.recorder.unfinished_save_steps:
             return
         for step in self.recorder.training_continues():
-            self.recorder.open_steps.discard(step)
-            if self.active:
+            self.recorder.unfinished_save_steps.discard(step)
+            if self.is_tracking_thread:
                 with self.guard, self.paused():
                     self.ledger.append("continued", step=step)
 
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""
-        if not self.resumption.stepped and self.active:
+        if not self.resumption.has_taken_step and self.is_tracking_thread:
             self.set_up_passed()
             with self.guard, self.paused():
                 self.resumption.first_step()
@@ -207,6 +209,6 @@ class Tracker:
         """Keep a copy of a file as `attempt` has left it, unless one exists. Return the copy's path. Raises OSError."""
         place = self._backups.place_of(path, attempt)
         # `locate` finds the file even if zrun has renamed its output folder.
-        copy = kept_files.keep(self.output.locate(path), [place], kept_files.copy)
-        self.earlier.pop(path, None)
+        copy = kept_files.keep(self.earlier_output_handler.locate(path), [place], kept_files.copy)
+        self.earlier_files.pop(path, None)
         return copy

@@ -33,7 +33,7 @@ class _Runs:
         """The parameters of each continued run."""
 
     def create(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if self._rank.child:  # this process is only a fork of the rank
+        if self._rank.is_forked_child:  # this process is only a fork of the rank
             return original(client, *args, **kwargs)
         key = previous = run = None
         with self._guard:

@@ -60,7 +60,9 @@ class _Writers:
             requested = str(arguments.get("log_dir") or "")
             # Without a `log_dir`, SummaryWriter generates one from the time and its argument `comment`.
             is_generated = not requested or _GENERATED.search(requested)
-            if is_generated and not self._rank.child:  # a forked child of the rank keeps the directory that it asks for
+            if (
+                is_generated and not self._rank.is_forked_child
+            ):  # a forked child of the rank keeps the directory that it asks for
                 key = _GENERATED.sub("*", requested) or f"default:{arguments.get('comment', '')}"
                 previous = self._used_by_requested.get(requested) or self._run_ids.previous(key)
                 arguments["log_dir"] = previous or arguments.get("log_dir")

@@ -31,7 +31,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         with guard:
             arguments = inspect.signature(original).bind(*args, **kwargs).arguments
             # A run that a child process of the rank starts is neither recorded nor continued.
-            key = None if rank.child else _key(arguments)
+            key = None if rank.is_forked_child else _key(arguments)
             previous_id = run_ids.previous(key) if key else None
 
         if previous_id:

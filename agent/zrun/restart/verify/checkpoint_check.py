@@ -3,7 +3,7 @@
 At each save, zrun samples the weights and the optimizers. Those samples are the save's *reference*. A script may read
 several checkpoints, so `Resume.candidates` has a reference for each, and the loaded weights must match one of them.
 
-If zrun has started the resume (`Resume.by_zrun`), weights that differ are repaired where possible, and otherwise end
+If zrun has started the resume (`Resume.is_caused_by_zrun`), weights that differ are repaired where possible, and otherwise end
 the job. Any other difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
 """
 
@@ -60,8 +60,10 @@ class CheckpointCheck:
     def repair(self, resume: Resume, match: Match, references: References | None) -> Match:
         """Put the right weights in place if all ranks can do so alike. Return how they compare then."""
         save, reference, comparison = match
-        # `shared` says that all ranks see the same references. Otherwise only some ranks might repair their weights.
-        if not (resume.by_zrun and resume.shared and self._weights.can_repair(comparison.different)):
+        # `has_shared_references` says that all ranks see the same references. Otherwise only some ranks might repair their weights.
+        if not (
+            resume.is_caused_by_zrun and resume.has_shared_references and self._weights.can_repair(comparison.different)
+        ):
             return match
 
         with self._repair_guard:
@@ -98,7 +100,7 @@ class CheckpointCheck:
         hint = hint_for(Risk.WEIGHTS_DIFFER)
         if reference.changed.keys() & comparison.different.keys():
             hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
-        if resume.by_zrun:
+        if resume.is_caused_by_zrun:
             fail_resume(self._rank, what, hint)
         report_all(self._rank, [FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
 

@@ -22,7 +22,7 @@ _MAX_UPDATES_PER_STEP: Final = 4
 class LearningRates:
     """Follows the updates of rank 0, from the first save or resume on.
 
-    `add` collects each update's rates, and writes those of fast steps together. After `expect`, it also compares them
+    `add` collects each update's rates, and writes those of fast steps together. After `start_comparing`, it also compares them
     with an earlier attempt's, until the first difference.
     """
 
@@ -35,7 +35,7 @@ class LearningRates:
         self._expected: dict[int, list[list[float]]] = {}
         """By step, the rates of each of its updates that has not been repeated yet."""
 
-    def expect(self, attempt: int, resumed: int) -> None:
+    def start_comparing(self, attempt: int, resumed: int) -> None:
         """Compare the steps after `resumed` with those of `attempt`."""
         self._expected = defaultdict(list)
         for line in self._recorder.read_rates(attempt):

@@ -27,7 +27,7 @@ def _instances(kind: type) -> list[Any]:
     return [instance for instance in gc.get_objects() if issubclass(type(instance), kind)]
 
 
-def optimized(source_optimizers: Iterable[Any]) -> dict[str, Any]:
+def optimized_tensors(source_optimizers: Iterable[Any]) -> dict[str, Any]:
     """Return the tensors that these optimizers update, each once, under the keys "0", "1" and so on."""
     groups = (group for optimizer in list(source_optimizers) for group in getattr(optimizer, "param_groups", ()))
     tensors = {id(tensor): tensor for group in groups for tensor in group.get("params", ())}

@@ -48,7 +48,7 @@ def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
 
     Each is named like `0 of 12 (64, 32)`. Another sharding gives other names, so nothing is compared then.
     """
-    weights = list(live_objects.optimized([optimizer]).values())
+    weights = list(live_objects.optimized_tensors([optimizer]).values())
     magnitudes = {name: _magnitude([weight]) for name, weight in _choose(weights).items()}
 
     state = getattr(live_objects.real_optimizer(optimizer), "state", {})

@@ -105,7 +105,7 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
 
 def _has_only_empty_shards(optimizers: list[Any]) -> bool:
     """Whether this rank rightly has no state. FSDP1 can leave all of a small LoRA adapter on the other ranks."""
-    parameters = live_objects.optimized(optimizers).values()
+    parameters = live_objects.optimized_tensors(optimizers).values()
     return bool(parameters) and not any(live_objects.local_part(parameter).numel() for parameter in parameters)
 
 

@@ -1,7 +1,7 @@
 """Finds the samples that a step had in an earlier attempt, and reports what it means if a resume gives it others.
 
 Each attempt has a record of its batches, a `RankRecord`. There, `used_in(step)` gives the indices of a step's samples,
-and `passes[step]` identifies its epoch as [the number of the loader's pass, the dataset's length, the number of ranks].
+and `loader_pass_by_step[step]` identifies its epoch as [the number of the loader's pass, the dataset's length, the number of ranks].
 A stream has no indices, so RepeatedStream compares digests of its content instead.
 """
 
@@ -48,14 +48,14 @@ class RepeatedSamples:
             return None
         if old_indices:
             return old_indices, new_batches.used_in(step)
-        return self._stream.evidence(step, new_batches)
+        return self._stream.comparable_digests(step, new_batches)
 
     def _has_same_layout(self, step: int, batches: RankRecord) -> bool:
         """Return whether both attempts have read the step from a dataset of one length, on as many ranks."""
-        earlier = self.earlier_batches.passes
-        if step not in earlier or step not in batches.passes:
+        earlier = self.earlier_batches.loader_pass_by_step
+        if step not in earlier or step not in batches.loader_pass_by_step:
             return False
-        return earlier[step][1:] == batches.passes[step][1:]  # all but the number of the pass
+        return earlier[step][1:] == batches.loader_pass_by_step[step][1:]  # all but the number of the pass
 
     def report_difference(self, repeated_step: int) -> FoundRisk:
         """Return the risk for a step that has got other samples, and remember those that its epoch might now repeat."""
@@ -73,7 +73,7 @@ class RepeatedSamples:
 
     def _steps_before_save(self, repeated_step: int) -> list[int]:
         """Return the steps that the epoch of `repeated_step` had taken before the save."""
-        passes = self.earlier_batches.passes
+        passes = self.earlier_batches.loader_pass_by_step
         return [step for step in passes if step <= self._resumed_step and passes[step] == passes[repeated_step]]
 
     def epoch_ended(self) -> list[Result]:
@@ -89,8 +89,8 @@ class RepeatedSamples:
         # The first step's record may begin with batches that the script has read only to skip them.
         batch_size = len(self.earlier_batches.used_in(first))
         used_samples = set(batches.used_in(first)[-batch_size:])
-        for step, loader_pass in batches.passes.items():
-            if step > first and loader_pass == batches.passes.get(first):
+        for step, loader_pass in batches.loader_pass_by_step.items():
+            if step > first and loader_pass == batches.loader_pass_by_step.get(first):
                 used_samples.update(batches.used_in(step))
 
         if not (count := len(trained_samples & used_samples)):

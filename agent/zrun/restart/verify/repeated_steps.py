@@ -91,7 +91,7 @@ class RepeatedSteps:
                 now.add({Part.SAMPLES: {"indices": new_samples}})
 
         comparison = self._compare(before, now)
-        if step in self._samples.earlier_batches.steps and Part.SAMPLES not in comparison.compared:
+        if step in self._samples.earlier_batches.steps and Part.SAMPLES not in comparison.compared_parts:
             # The step's samples were recorded, but proved nothing. The cause, such as another number of ranks or a
             # prefetcher that reads ahead of the steps, will affect the later steps too.
             self._stop_comparing_samples()
@@ -128,7 +128,7 @@ class RepeatedSteps:
         loss is not among the causes if other samples or other random numbers explain it.
         """
         if not comparison.changes:
-            return Agreed.DATA if comparison.identical & {Part.SAMPLES, Part.LOSSES} else None
+            return Agreed.DATA if comparison.identical_parts & {Part.SAMPLES, Part.LOSSES} else None
 
         if comparison.causes[0] is Part.SAMPLES:
             return self._samples.report_difference(comparison.step)

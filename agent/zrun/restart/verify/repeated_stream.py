@@ -17,7 +17,7 @@ class RepeatedStream:
 
     def __init__(self, earlier: RankRecord) -> None:
         self._contents = {step: earlier.content_of(step) for step in earlier.steps}
-        self._passes = earlier.passes
+        self._passes = earlier.loader_pass_by_step
         """For each step, the id of its pass: [number of the pass, length of the dataset, world size]."""
         self._exact_pass: list[int] | None = None
         """The id of the latest pass in which a repeated step has had the same content as before."""
@@ -27,12 +27,14 @@ class RepeatedStream:
 
         # A digest identifies a step only if no pass over the stream has had it twice.
         uses = Counter(
-            (str(earlier.passes.get(step)), digest) for step, content in self._contents.items() for digest in content
+            (str(earlier.loader_pass_by_step.get(step)), digest)
+            for step, content in self._contents.items()
+            for digest in content
         )
         common = {digest for (_, digest), count in uses.items() if count > 1}
         self._distinctive = {digest for _, digest in uses} - common
 
-    def evidence(self, step: int, record: RankRecord) -> tuple[list[str], list[str]] | None:
+    def comparable_digests(self, step: int, record: RankRecord) -> tuple[list[str], list[str]] | None:
         """Return a step's digests in the earlier attempt and in `record`, or None if they prove nothing."""
         before = self._contents.get(step, [])
         now = record.content_of(step)

@@ -50,6 +50,6 @@ def _weights_of(state: Any, *, trained_only: bool = False) -> Tensors:
     """Return this rank's weights in a TrainState."""
     return {
         f"{component}/{name}": tensor
-        for component, model in state.indexes().items()
+        for component, model in state.module_indexes().items()
         for name, tensor in live_objects.weights_of(model, trained_only=trained_only).items()
     }

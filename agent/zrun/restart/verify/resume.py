@@ -23,11 +23,11 @@ class Resume:
     """The checkpoint, as messages name it."""
     candidates: Mapping[SaveId, Reference]
     """The references of the saves that the script has read, newest first. The weights have to match one of them."""
-    by_zrun: bool = False
+    is_caused_by_zrun: bool = False
     """Whether zrun has caused the resume, and not the script. If the weights then differ, zrun ends the job."""
     reload: Reload | None = None
     """Reads the checkpoint again, to repair weights that differ from the reference."""
-    shared: bool = False
+    has_shared_references: bool = False
     """All ranks see the same references, so they can repair weights and continue the step count alike."""
     after_warm_up: bool = False
     """The script had taken steps before it loaded the checkpoint."""

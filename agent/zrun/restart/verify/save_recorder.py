@@ -85,7 +85,7 @@ class ReferenceRecorder:
             self._rank.enter_phase(Phase.SAVE)
             try:
                 # Store all trained tensors, because the digest only samples them, and may have missed a change.
-                references.write_correction(save, self._weights.trained())
+                references.write_correction(save, self._weights.trained_parameters())
             finally:
                 self._rank.enter_phase(*previous_phase)
 
@@ -103,7 +103,7 @@ class ReferenceRecorder:
 
     def _digest(self) -> Digest:
         began = time.thread_time()
-        digest = self._weights.take()
+        digest = self._weights.take_digest()
         self._spent_s += time.thread_time() - began
         return digest
 

@@ -36,14 +36,14 @@ class StepChecks:
     """Each of three fields, while it is set, gives `before_update` something to do:
 
     - `to_record`: measure these steps, and store the values. A save fills it, through `record_steps`.
-    - `repeats`: compare the steps with an earlier attempt's. A resume sets it, through a `compare_*` method.
+    - `repeated_steps_check`: compare the steps with an earlier attempt's. A resume sets it, through a `compare_*` method.
     - `rates`: record the learning rates, and after a resume also compare them. Only rank 0 has it.
     """
 
     def __init__(self, rank: RankContext, weights: Weights) -> None:
-        self.paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.pause_file_tracking: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns a context in which zrun's own file operations are not mistaken for the script's."""
-        self.repeats: RepeatedSteps | None = None
+        self.repeated_steps_check: RepeatedSteps | None = None
         self.rates: LearningRates | None = None
         self._saved_step = -1
         """The step of the newest save or resume. The next update still sees its state."""
@@ -70,13 +70,13 @@ class StepChecks:
 
     def compare_samples(self, step: int, attempts: range) -> None:
         """Compare only the samples of the steps after `step`, with the first of `attempts` that has them."""
-        self.repeats = RepeatedSteps(self._rank, step, {}, attempts[:_SEARCHED_ATTEMPTS])
+        self.repeated_steps_check = RepeatedSteps(self._rank, step, {}, attempts[:_SEARCHED_ATTEMPTS])
 
     def compare_after_own_state(self, save: SaveId) -> None:
         """Compare a framework's steps after a resume from zrun's state."""
         records = self.recorder.read(save.attempt, save.step)
         attempts = range(save.attempt, self._rank.attempt)[:_SEARCHED_ATTEMPTS]
-        self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=True)
+        self.repeated_steps_check = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=True)
         self._saved_step = save.step
         self._follow_rates(save)
 
@@ -89,23 +89,25 @@ class StepChecks:
             self._compare_plain_loop(save, reference, attempts)
         else:
             records = self.recorder.read(save.attempt, save.step)
-            self.repeats = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
+            self.repeated_steps_check = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
 
     def _compare_plain_loop(self, save: SaveId, reference: Reference, attempts: range) -> None:
         """Compare a loop without a framework. That includes its loss, within a tolerance that is narrower on a CPU."""
-        on_host = all(parameter.is_cpu for parameter in live_objects.optimized(self._weights.optimizers).values())
+        on_host = all(
+            parameter.is_cpu for parameter in live_objects.optimized_tensors(self._weights.optimizers).values()
+        )
         # A save in 16 bits rounds the weights, so the loss then needs the wider tolerance even on a CPU. Nothing was
         # rounded if each loaded weight has one of the digests from the time of the save.
-        is_unrounded = set(self._weights.take().values()) <= set(reference.saved.values())
+        is_unrounded = set(self._weights.take_digest().values()) <= set(reference.saved.values())
 
         # A forward pass may itself change weights, as an embedding with `max_norm` does (`reference.changed`). Its
         # batch may differ after the resume, so the recorded values need not repeat, and are left out.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
         tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
-        self.repeats = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
+        self.repeated_steps_check = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
 
     def stop_comparing(self) -> None:
-        self.repeats = None
+        self.repeated_steps_check = None
         if self.rates is not None:
             self.rates.stop_comparing()
 
@@ -116,7 +118,7 @@ class StepChecks:
         if self.rates is None:
             self.rates = LearningRates(self.recorder)
         if resumed_from is not None:
-            self.rates.expect(resumed_from.attempt, resumed_from.step)
+            self.rates.start_comparing(resumed_from.attempt, resumed_from.step)
 
     # In each step
 
@@ -131,11 +133,11 @@ class StepChecks:
             report_all(self._rank, results)
 
         # Nothing is measured during the capture of a CUDA graph, which a wait for the device would break.
-        if completes_step and (self.to_record or self.is_recording or self.repeats) and not is_capturing():
+        if completes_step and (self.to_record or self.is_recording or self.repeated_steps_check) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
-            if self.repeats is not None and self.repeats.is_due(measured.step):
-                with self.paused():
-                    report_all(self._rank, self.repeats.compare_until(measured))
+            if self.repeated_steps_check is not None and self.repeated_steps_check.is_due(measured.step):
+                with self.pause_file_tracking():
+                    report_all(self._rank, self.repeated_steps_check.compare_until(measured))
 
     def _measure(self, step: int, optimizer: Any) -> StepRecord:
         """Measure and record the step, if it follows a save or repeats a recorded step.
@@ -143,7 +145,7 @@ class StepChecks:
         Only a repeated step waits for its values to arrive from the device. Otherwise the result may be empty.
         """
         measured = StepRecord(step)
-        is_compared = self.repeats is not None and step in self.repeats.records
+        is_compared = self.repeated_steps_check is not None and step in self.repeated_steps_check.records
         if step in self.to_record or is_compared:
             parts = self._take_measures(step, optimizer)
             # The recorder calls its listener once the values have reached the host, which fills `measured`.
@@ -165,8 +167,8 @@ class StepChecks:
         from zrun.restart.verify import loop_measures  # it imports torch
 
         # Before the first update after a save, the state is still the saved one. But under torch.compile, this hook may
-        # run only after the update (`is_late`).
-        sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.is_late(optimizer)
+        # run only after the update (`may_notify_after_update`).
+        sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.may_notify_after_update(optimizer)
 
         if self._training.source is StepSource.FRAMEWORK:
             parts = {Part.GENERATORS: loop_measures.measure_torch_generators()}
@@ -183,5 +185,5 @@ class StepChecks:
         return parts
 
     def epoch_ended(self) -> None:
-        if self.repeats is not None:
-            report_all(self._rank, self.repeats.epoch_ended())
+        if self.repeated_steps_check is not None:
+            report_all(self._rank, self.repeated_steps_check.epoch_ended())

@@ -36,8 +36,8 @@ class ScriptSteps(RepeatedSteps):
         """It takes two recorded steps to see which generators the script draws from."""
 
     def judge(self, comparison: StepComparison) -> Result | None:
-        is_loss_compared = Part.LOSSES in comparison.compared
-        is_loss_identical = Part.LOSSES in comparison.identical
+        is_loss_compared = Part.LOSSES in comparison.compared_parts
+        is_loss_identical = Part.LOSSES in comparison.identical_parts
         # Most scripts restore no random generator, and many need none. So other random numbers count only if the loss
         # was compared and is not exactly as before.
         if is_loss_identical or not is_loss_compared:
@@ -80,7 +80,7 @@ class FrameworkRepeats(RepeatedSteps):
 
         # Other random numbers are to be expected if the samples could not be compared, because the batches may then
         # have another size. The same holds if the resume was already reported as inexact.
-        if Part.SAMPLES not in comparison.compared or self._rank.has_risk(Risk.INEXACT_RESUME):
+        if Part.SAMPLES not in comparison.compared_parts or self._rank.has_risk(Risk.INEXACT_RESUME):
             comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
         return super().judge(comparison)
 

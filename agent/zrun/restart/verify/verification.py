@@ -90,13 +90,13 @@ class Verifier:
         return self._step_checks.recorder
 
     @property
-    def repeats(self) -> RepeatedSteps | None:
+    def repeated_steps_check(self) -> RepeatedSteps | None:
         """What compares the steps after the resume. A captured loop sets its own."""
-        return self._step_checks.repeats
+        return self._step_checks.repeated_steps_check
 
-    @repeats.setter
-    def repeats(self, repeats: RepeatedSteps | None) -> None:
-        self._step_checks.repeats = repeats
+    @repeated_steps_check.setter
+    def repeated_steps_check(self, repeats: RepeatedSteps | None) -> None:
+        self._step_checks.repeated_steps_check = repeats
 
     def follow_script_saves(
         self, references: References, resume_finder: ResumeFinder, paused: Callable[[], AbstractContextManager[None]]
@@ -105,7 +105,7 @@ class Verifier:
         self._references = references
         self._resume_finder = resume_finder
         self._paused = paused
-        self._step_checks.paused = paused
+        self._step_checks.pause_file_tracking = paused
 
     # The start and the end of a framework's loop
 
@@ -146,13 +146,13 @@ class Verifier:
             # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
             # A resume that is still pending had no step left to train. The script may go on to use its weights, so
-            # report them now. `by_zrun=False` reports a difference as a risk, instead of failing the resume.
+            # report them now. `is_caused_by_zrun=False` reports a difference as a risk, instead of failing the resume.
             if resume is not None and loaded is not None:
-                self._checkpoint_check.report_weights(replace(resume, by_zrun=False), loaded)
+                self._checkpoint_check.report_weights(replace(resume, is_caused_by_zrun=False), loaded)
 
     # Saves
 
-    def saving(self, save: SaveId, kept: Iterable[SaveId]) -> None:
+    def record_save(self, save: SaveId, kept: Iterable[SaveId]) -> None:
         """Record a save. Call before each of its files. `kept` are the saves that still have files."""
         if self._references is None or self.guard.disabled:
             return
@@ -170,7 +170,7 @@ class Verifier:
 
     # A resume from zrun's state
 
-    def restored(self, state: Any, step: int) -> None:
+    def record_restored_state(self, state: Any, step: int) -> None:
         """Record the TrainState that zrun has just restored."""
         with self.guard, self._paused():
             self._restored = RestoredState(self._rank, state)
@@ -179,12 +179,12 @@ class Verifier:
                 self._step_checks.compare_samples(step, newest_first)
 
     def framework_restored(self, save: SaveId) -> None:
-        """After `restored`: compare a framework's next steps with those of the attempt that has saved the state."""
+        """After `record_restored_state`: compare a framework's next steps with those of the attempt that has saved the state."""
         with self.guard, self._paused():
             self._step_checks.compare_after_own_state(save)
 
     def check_restored(self, *, after_hooks: bool) -> None:
-        """Compare the state, once, with the record that `restored` has made.
+        """Compare the state, once, with the record that `record_restored_state` has made.
 
         Raises ResumeRiskError if the weights differ just `after_hooks` for the start of training.
         """
@@ -197,7 +197,7 @@ class Verifier:
 
     # A resume from a checkpoint of the script or its framework
 
-    def expect(self, resume: Resume | None) -> None:
+    def schedule_resume_check(self, resume: Resume | None) -> None:
         """Check `resume` when training continues, in the place of any that was expected before."""
         self._resume = resume
         self._match_at_load = None
@@ -227,10 +227,10 @@ class Verifier:
         """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
             with self.guard, self._paused():
-                # If all ranks have `shared` references, `_check` numbers the next steps from the save's step on. That
+                # If all ranks have `has_shared_references` references, `_check` numbers the next steps from the save's step on. That
                 # would be wrong for a script that has only read the file, so its weights must show the load too.
-                renumbers = resume.shared and comparable and self.is_loaded(resume)
-                self._check(replace(resume, shared=renumbers), comparable=comparable)
+                renumbers = resume.has_shared_references and comparable and self.is_loaded(resume)
+                self._check(replace(resume, has_shared_references=renumbers), comparable=comparable)
 
     # When training continues
 
@@ -243,9 +243,9 @@ class Verifier:
         is_new_optimizer = optimizer is not None and optimizer not in optimizers
         if optimizer is not None:
             # An optimizer counts as in use if it has stepped since this one's previous step. `optimizers` has the
-            # number of each one's latest call. After A, B, A as calls 7 to 9, it is {A: 9, B: 8}, and `round_began` 7.
-            self._weights.round_began = optimizers.get(optimizer, self._weights.round_began)
-            optimizers[optimizer] = self._steps.calls
+            # number of each one's latest call. After A, B, A as calls 7 to 9, it is {A: 9, B: 8}, and `round_start_call` 7.
+            self._weights.round_start_call = optimizers.get(optimizer, self._weights.round_start_call)
+            optimizers[optimizer] = self._steps.step_call_count
 
         follows_save_or_load = (
             self._restored or self._reference_recorder.open_save or self._resume or self._looks_for_resume
@@ -254,7 +254,7 @@ class Verifier:
             self._continue_from_state(optimizer, is_new_optimizer=is_new_optimizer)
 
         checks = self._step_checks
-        follows_steps = checks.to_record or checks.is_recording or checks.repeats or checks.rates
+        follows_steps = checks.to_record or checks.is_recording or checks.repeated_steps_check or checks.rates
         if optimizer is not None and follows_steps and not self.guard.disabled:
             with self.guard:
                 checks.before_update(optimizer)
@@ -270,7 +270,9 @@ class Verifier:
 
         with self.guard, self._paused():
             # The weights cannot be compared during the capture of a CUDA graph, or if this hook runs after the update.
-            comparable = not is_capturing() and not (optimizer is not None and optimizer_steps.is_late(optimizer))
+            comparable = not is_capturing() and not (
+                optimizer is not None and optimizer_steps.may_notify_after_update(optimizer)
+            )
             if open_save:
                 save, reference = open_save
                 self._complete_reference(save, reference, is_new_optimizer=is_new_optimizer, comparable=comparable)
@@ -297,7 +299,7 @@ class Verifier:
         check = self._checkpoint_check
         match = check.best_match(resume, comparable=comparable)
         save = match.save
-        if resume.shared:  # all ranks see the same references, so they continue the count alike
+        if resume.has_shared_references:  # all ranks see the same references, so they continue the count alike
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         # The script had changed its weights after the save, as by swapping out averaged ones. Try to repeat that.
         if match.comparison.different and match.reference.changed:

@@ -29,7 +29,7 @@ class Weights:
     def __init__(self, rank: RankContext) -> None:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         """The optimizers that have stepped, each with the number of its latest step() among the calls of all."""
-        self.round_began = 0
+        self.round_start_call = 0
         """The previous call of the optimizer that has stepped last. Those that have stepped since are still in use.
 
         If the optimizers A, B and A make the calls 7 to 9, it is 7.
@@ -46,7 +46,7 @@ class Weights:
         self._model = None if model is None else weakref.ref(model)
         self.optimizers.clear()
 
-    def trained(self) -> Tensors:
+    def trained_parameters(self) -> Tensors:
         """Return the parameters that are being trained."""
         if self.model is None:
             return self._parameters()
@@ -54,20 +54,20 @@ class Weights:
 
     def optimizers_in_use(self) -> list[Any]:
         """Return the optimizers without those of an earlier stage of the training."""
-        return [optimizer for optimizer, last_call in self.optimizers.items() if last_call >= self.round_began]
+        return [optimizer for optimizer, last_call in self.optimizers.items() if last_call >= self.round_start_call]
 
     def engines(self) -> list[Any]:
         """Return the model's engines that own an optimizer."""
         adapters = () if self.model is None else _index(self.model).adapters.values()
         return [adapter.engine for adapter in adapters if adapter.optimizer() is not None]
 
-    def take(self) -> Digest:
-        return digests.take(self.trained())
+    def take_digest(self) -> Digest:
+        return digests.take(self.trained_parameters())
 
     def is_copy_of_rank_zero(self) -> bool:
         """Whether this is not rank 0, and DDP keeps its model equal to that of rank 0."""
         model = self.model
-        return bool(self._rank.rank and model is not None and _index(model).synced)
+        return bool(self._rank.rank and model is not None and _index(model).ddp_synced_parameters)
 
     def compare(self, reference: Reference) -> DigestComparison:
         """Compare the weights with those that training had continued from after the save.
@@ -102,7 +102,7 @@ class Weights:
 
         if not reference.named and len(comparison.equal) < len(expected_digest):
             # The other tensors may belong to optimizers that have not stepped yet. The search for those is slow.
-            parameters = live_objects.optimized([*self.optimizers, *live_objects.optimizers()])
+            parameters = live_objects.optimized_tensors([*self.optimizers, *live_objects.optimizers()])
             live_digest = digests.take(parameters, limit=None)
             comparison = digests.compare(expected_digest, live_digest, named=False)
         return parameters, live_digest, comparison
@@ -116,7 +116,7 @@ class Weights:
         """Return the ids of the parameters that DDP keeps equal on all ranks."""
         model = self.model
         models = live_objects.models() if model is None else [model]
-        return {id(index.parameters[name]) for index in map(_index, models) for name in index.synced}
+        return {id(index.parameters[name]) for index in map(_index, models) for name in index.ddp_synced_parameters}
 
     def is_own(self, reference: Reference) -> bool:
         """Whether this rank has recorded the reference, in a job of the same size."""
@@ -127,19 +127,21 @@ class Weights:
         if (model := self.model) is None:
             return False
         index = _index(model)
-        # `adapters` describes the model's engines, such as DeepSpeed. `synced` names the parameters DDP keeps equal.
-        return not index.adapters and (self._rank.world_size == 1 or index.synced.issuperset(names))
+        # `adapters` describes the model's engines, such as DeepSpeed. `ddp_synced_parameters` names the parameters DDP keeps equal.
+        return not index.adapters and (self._rank.world_size == 1 or index.ddp_synced_parameters.issuperset(names))
 
     def repair(self, tensors: Tensors) -> None:
         """Copy each tensor into the trained parameter of its name and shape."""
-        parameters = self.trained()
+        parameters = self.trained_parameters()
         for name, value in tensors.items():
             if name in parameters and parameters[name].shape == value.shape:
                 parameters[name].detach().copy_(value)
 
     def _parameters(self) -> Tensors:
         model = self.model
-        return live_objects.optimized(self.optimizers) if model is None else live_objects.weights_of(_index(model))
+        return (
+            live_objects.optimized_tensors(self.optimizers) if model is None else live_objects.weights_of(_index(model))
+        )
 
 
 def _without_changes_by_forward_pass(

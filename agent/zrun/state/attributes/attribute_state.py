@@ -74,7 +74,7 @@ class AttributeState:
         restores_state_dicts: bool = False,
         loaded: LoadedAttributes | None = None,
     ) -> None:
-        self.restored: dict[str, Any] = {}
+        self.pending_records: dict[str, Any] = {}
         """The loaded records, until the final `apply`."""
 
         self._finder = finder
@@ -115,7 +115,7 @@ class AttributeState:
     def _start_hooks_ran(self, is_saved_unchanged: SaveRule) -> None:
         """Add what the hooks have set to the baseline. The rule picks the values to save even if they never change."""
         # An object that the restore has built does not count as the hooks' work, since the next restart will lack it.
-        built = self._restoration.built if self._restoration is not None else set()
+        built = self._restoration.built_paths if self._restoration is not None else set()
         try:
             self._saver.take_baseline(is_saved_unchanged, by_hook=True, built_by_restore=built)
         finally:
@@ -154,9 +154,9 @@ class AttributeState:
     # Restoring
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.restored = dict(state)
-        self._torch_hooks.take_counts(self.restored)
-        self._restoration = Restoration(self._finder, self.restored, self._outlines, self._source, self._clocks)
+        self.pending_records = dict(state)
+        self._torch_hooks.take_counts(self.pending_records)
+        self._restoration = Restoration(self._finder, self.pending_records, self._outlines, self._source, self._clocks)
 
     def apply(self, *, final: bool, quiet: bool = False) -> None:
         """Put the restored state into the attributes. The `final` call reports what does not fit, unless `quiet`."""
@@ -170,7 +170,7 @@ class AttributeState:
         # What has been restored must also be in every later save, even if it never changes again.
         saver.paths_to_save |= restoration.apply(recreated=set_by_this_process, final=final)
         if final:
-            self.restored = {}
+            self.pending_records = {}
             self._torch_hooks.restore_ended()
             self._write_summary()
             restoration.report(quiet=quiet)
@@ -185,7 +185,7 @@ class AttributeState:
     def _write_summary(self) -> None:
         """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
         if current_rank().rank == 0:
-            write_summary(AttributeSurvey(self._finder, self._saver.is_late), self._restoration)
+            write_summary(AttributeSurvey(self._finder, self._saver.is_created_after_setup), self._restoration)
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:

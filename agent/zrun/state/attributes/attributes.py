@@ -24,7 +24,7 @@ from zrun.state.attributes.fingerprints import is_stateful, is_watched
 from zrun.state.audit.exemptions import Exemptions, declared_transient
 from zrun.state.data.object_access import attributes_of, is_pure_python
 from zrun.state.data.sampler_state import is_plain_data
-from zrun.state.data.walker import CONTAINERS, Found, Walker, is_generator, may_hold
+from zrun.state.data.walker import CONTAINERS, Found, Walker, is_random_generator, is_walkable
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import address
 from zrun.watch.process.own_modules import is_user_module
@@ -83,24 +83,24 @@ class Attributes:
         self.modules = {component for component in self._known.values() if isinstance(component, nn.Module)}
 
         self._addresses: set[int] | None = None
-        """The addresses of the known tensors, by which `is_known` recognizes their views. It is filled on demand."""
+        """The addresses of the known tensors, by which `is_saved_elsewhere` recognizes their views. It is filled on demand."""
         # These caches are not global: a class's methods may refer to the model, which must not outlive the training.
         self._classes: dict[type, ClassNames] = {}
         self._by_member = cache(names_by_member)  # a model's classes share most of their bases
 
         roots = [self.names(owner) for owner in owners().values()]
-        self._script_names = set[str]().union(*(root.script for root in roots))
+        self._script_names = set[str]().union(*(root.script_names for root in roots))
         """The names that the script's methods of the top-level owners mention."""
         self._packages = set[str]().union(*(root.packages for root in roots))
         """The packages, other than the frameworks, that define the top-level owners' classes and their bases."""
-        self.load_hook_names = set[str]().union(*(root.loaded for root in roots))
+        self.load_hook_names = set[str]().union(*(root.load_hook_names for root in roots))
         """The names that the script's load hooks may set from the framework's checkpoint."""
         self.device = next(
             (component.device for component in self._known.values() if isinstance(component, nn.Parameter)), "cpu"
         )
 
     def names(self, owner: Any) -> ClassNames:
-        """Return the names that the owner's class mentions in the `script`'s methods, or only in a `framework`'s."""
+        """Return the names that the owner's class mentions in the `script_names`'s methods, or only in a `framework_only_names`'s."""
         if (kind := type(owner)) not in self._classes:
             self._classes[kind] = ClassNames(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
@@ -114,7 +114,9 @@ class Attributes:
         names = self.names(owner)
         is_module = isinstance(owner, nn.Module)
         candidates = {}
-        attributes = names.shared | attributes_of(owner)  # `shared` has the lists and dicts of the class itself
+        attributes = names.mutable_class_attributes | attributes_of(
+            owner
+        )  # `mutable_class_attributes` has the lists and dicts of the class itself
         # The sums and counts of a torchmetrics Metric are always state, unless another component saves them.
         is_metric_known = self._knows_metrics and id(owner) in self._known
         metric_states = metric_state_names(owner) if is_module and not is_metric_known else ()
@@ -127,14 +129,14 @@ class Attributes:
             elif is_module:
                 # Wrappers and engines put attributes of their own on any module, so the script must mention this one.
                 # On a stock module such as nn.Dropout, only a scalar counts, like a `p` that a callback changes.
-                is_mentioned = key in self._script_names or key in names.script
-                is_script_module = bool(names.script)
+                is_mentioned = key in self._script_names or key in names.script_names
+                is_script_module = bool(names.script_names)
                 may_be_state = is_mentioned and (is_script_module or type(value) in digests.SCALARS)
             else:
                 # An attribute that only a framework's methods mention is left to it, unless it holds tensors.
-                may_be_state = key not in names.framework or holds_tensors(value)
+                may_be_state = key not in names.framework_only_names or holds_tensors(value)
 
-            if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_known(value):
+            if may_be_state and not self.is_exempt(f"{path}.{key}", owner) and not self.is_saved_elsewhere(value):
                 candidates[key] = value
         return candidates
 
@@ -157,16 +159,18 @@ class Attributes:
         """Whether an object that an owner holds is an owner too."""
         kind = type(value)
         has_attributes = kind.__dictoffset__ or hasattr(kind, "__slots__")
-        if not has_attributes or kind.__module__ == "builtins" or not may_hold(value):
+        if not has_attributes or kind.__module__ == "builtins" or not is_walkable(value):
             return False
-        if isinstance(value, CONTAINERS) or is_generator(value) or self.is_known(value):  # a generator is an RNG here
+        if (
+            isinstance(value, CONTAINERS) or is_random_generator(value) or self.is_saved_elsewhere(value)
+        ):  # a generator is an RNG here
             return False
         if self.is_script(kind) or isinstance(value, (Namespace, SimpleNamespace)) or is_stateful(value):
             return True
         # Another library's object is an owner only if all of its state is in attributes, and those are plain data.
         return is_pure_python(kind) and is_watched(value) and all(map(is_plain_data, attributes_of(value).values()))
 
-    def is_known(self, value: Any) -> bool:
+    def is_saved_elsewhere(self, value: Any) -> bool:
         """Whether something else saves it, or a step derives it, like FSDP's views of gathered parameters."""
         if type(value) in digests.SCALARS:
             return False

@@ -44,28 +44,28 @@ class ClassNames:
             else:
                 framework_names.update(*by_member(base).values())
 
-        self.script = set[str]().union(*script_methods.values())
+        self.script_names = set[str]().union(*script_methods.values())
         """The names that the script's methods mention."""
-        self.framework = framework_names - self.script
+        self.framework_only_names = framework_names - self.script_names
         """The names that only a framework's methods mention."""
-        self.inherited = framework_names
+        self.all_framework_names = framework_names
         """All names that a framework's methods mention, whether or not the script's do too."""
 
         in_load_hooks = _reachable(load_hooks, script_methods)
         # With setattr(), vars() or __dict__, a hook can also set attributes that it does not mention.
         may_set_any = bool(in_load_hooks & (REFLECTION - {"getattr"}))
-        self.loaded = (self.script if may_set_any else in_load_hooks) - framework_names
+        self.load_hook_names = (self.script_names if may_set_any else in_load_hooks) - framework_names
         """The names that the script's load hooks may set."""
 
         usage = Usage(kind)
         process_bound = [name for package in self.packages for name in _PROCESS_BOUND.get(package, ())]
         internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
         with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
-        self.ignored = {*internals, *usage.outputs, *process_bound, *with_weights}
-        """The names that are never saved. `usage.outputs` are those that forward() assigns and no method reads."""
+        self.ignored = {*internals, *usage.forward_output_names, *process_bound, *with_weights}
+        """The names that are never saved. `usage.forward_output_names` are those that forward() assigns and no method reads."""
 
         members = (member for base in reversed(usage.user_classes) for member in vars(base).items())
-        self.shared = {
+        self.mutable_class_attributes = {
             name: value for name, value in members if type(value) in {list, dict} and not name.startswith("__")
         }
         """Class attributes that an instance can change in place."""

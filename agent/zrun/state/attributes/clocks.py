@@ -1,7 +1,7 @@
 """Recognizes the readings of a clock among a script's attributes, because a resume must not restore them as they are.
 
 A restored start time would count the time in the queue, and a monotonic clock differs between hosts. So a save stores
-a reading as the clock's name and a number of seconds from now, and the resume computes a new value with `reading`.
+a reading as the clock's name and a number of seconds from now, and the resume computes a new value with `clock_value_after`.
 
 A count of tokens may be as large as a Unix time. So a number is taken for a reading only if it is in a clock's range,
 and the class's source agrees. `self.deadline = time.time() + 600` passes both tests: the value lies between the start
@@ -119,7 +119,7 @@ class Clocks:
 
     def _inputs_of_attribute(self, owner: type, attribute: str) -> Iterator[ast.AST]:
         """Yield the syntax nodes of all that the class's methods assign to the attribute."""
-        for method in self._source.using(owner, attribute):
+        for method in self._source.methods_mentioning(owner, attribute):
             for target, value in assignments(method.tree):
                 if is_own(target, attribute):
                     yield from inputs_of(method.tree, value)
@@ -132,7 +132,7 @@ def offset_s(clock: str, value: Any) -> float:
     return float(value - _CLOCKS[clock]()) / _PER_SECOND[clock]
 
 
-def reading(clock: str, seconds: float) -> Any:
+def clock_value_after(clock: str, seconds: float) -> Any:
     """Return what the clock will read in so many seconds."""
     if clock in {_DATE, _UTC_DATE}:
         return datetime.now(timezone.utc if clock == _UTC_DATE else None) + timedelta(seconds=seconds)

@@ -22,7 +22,7 @@ class EditedScript:
 
     There are two ways to find them, and `warn` reports both:
 
-    - `fitted` compares the old and new outlines, and so can name an edit, such as "starts as 0.2 now, not as 0.1".
+    - `value_to_restore` compares the old and new outlines, and so can name an edit, such as "starts as 0.2 now, not as 0.1".
     - `before_replacing` also covers what outlines miss, such as a tensor's values. It can only suspect an edit, because
       the script's source has changed and the restore overwrites the attribute.
     """
@@ -36,7 +36,7 @@ class EditedScript:
         self._examined: set[str] = set()
         """The paths whose outline `before_replacing` has compared already."""
 
-    def fitted(
+    def value_to_restore(
         self, path: str, record: Mapping[str, Any], saved: Any, get_live: Callable[[], Any], *, is_state_dict: bool
     ) -> Any:
         """Return the value to restore. That is `saved`, with those of the script's edits that can be kept.
@@ -49,7 +49,7 @@ class EditedScript:
             return saved
         merge = edits.Merge(is_state_dict=is_state_dict)
         fitted = merge.merged(path, saved, old_outline, new_outline, get_live())
-        self._known_edits[path] = merge.overridden
+        self._known_edits[path] = merge.overridden_edits
         return fitted
 
     def before_replacing(self, path: str, record: Mapping[str, Any], live: Any) -> None:

@@ -54,13 +54,13 @@ def is_complete(described: dict[str, Any]) -> bool:
 
 
 class Merge:
-    """Fits one saved value to the edited script. `overridden` then describes the edits that have no effect.
+    """Fits one saved value to the edited script. `overridden_edits` then describes the edits that have no effect.
 
     The entries of a state_dict() are restored even if training has never changed them, as the framework would do.
     """
 
     def __init__(self, *, is_state_dict: bool) -> None:
-        self.overridden: list[str] = []
+        self.overridden_edits: list[str] = []
         self._is_state_dict = is_state_dict
 
     def merged(self, path: str, saved: Any, old: dict[str, Any], new: dict[str, Any], live: Any) -> Any:
@@ -90,11 +90,11 @@ class Merge:
         if self._is_state_dict:
             # The saved value always wins. That is expected of a counter, but is worth a report for a setting.
             if not is_changed_by_training:
-                self.overridden.append(edit)
+                self.overridden_edits.append(edit)
             return saved
 
         if is_changed_by_training:
-            self.overridden.append(edit)
+            self.overridden_edits.append(edit)
             return saved
         return live
 

@@ -27,7 +27,7 @@ from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.method_source import Method, MethodSource, chain_of, is_own, targets_of
 from zrun.state.data.object_access import attributes_of
-from zrun.state.data.walker import CONTAINERS, is_generator
+from zrun.state.data.walker import CONTAINERS, is_random_generator
 from zrun.watch.objects.digests import SCALARS, is_array
 from zrun.watch.process.own_modules import is_user_module
 
@@ -56,11 +56,11 @@ class Effects:
     """
 
     def __init__(self, finder: Attributes, source: MethodSource, is_saved: Callable[[Any, str], bool]) -> None:
-        self.on_state = False
+        self.changes_saved_state = False
         """They change something that zrun saves, such as a weight."""
-        self.on_process = False
+        self.changes_process_state = False
         """They change something that a restart loses, such as a hook, a global or a dataset."""
-        self.unknown = False
+        self.has_unknown_effect = False
         """They call something whose effect cannot be told."""
 
         self._finder = finder
@@ -76,7 +76,7 @@ class Effects:
         """
         for node in executed_nodes(work):
             if isinstance(node, ast.Call) and _registers_hook(node):
-                self.on_process = True
+                self.changes_process_state = True
             elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
                 # This call is a statement of its own, so it is made for its side effects.
                 names = chain_of(node.value.func)
@@ -95,23 +95,23 @@ class Effects:
 
         if names[0] == "self" and len(names) == 2:  # self.name = ...
             if self._is_saved(owner, names[1]):
-                self.on_state = True
+                self.changes_saved_state = True
             elif attributes_of(owner).get(names[1]) is None:
                 # The attribute was not saved, and the restarted script has not set it either, so it is lost.
-                self.on_process = True
+                self.changes_process_state = True
         elif is_global:  # NAME = ..., or NAME.attribute = ...
             is_inside_saved = len(names) > 1 and self._is_tracked(method.function.__globals__.get(names[0]))
             # Replacing `forward` patches code, which no checkpoint holds, even if the object itself is saved.
             if is_inside_saved and names[-1] != "forward":
-                self.on_state = True
+                self.changes_saved_state = True
             else:
-                self.on_process = True
+                self.changes_process_state = True
         elif isinstance(value, ast.Lambda) or names[-1] == "forward" or _is_in_data_pipeline(names):
             # It patches code or changes the data pipeline, as in `trainer.train_dataset.transform = ...`.
-            self.on_process = True
+            self.changes_process_state = True
         else:
             # Any other assignment, such as `group["lr"] = ...`, is assumed to reach into a saved object.
-            self.on_state = True
+            self.changes_saved_state = True
 
     def _add_call(self, names: list[str], method: Method, owner: Any) -> None:
         """Add the effects of a call. A function of the script is followed, and any other is judged by its name."""
@@ -130,7 +130,7 @@ class Effects:
         is_receiver_unsaved = receiver is not _UNKNOWN and receiver is not owner and not self.is_state(receiver)
 
         if is_receiver_unsaved or _is_in_data_pipeline(names):
-            self.on_process = True
+            self.changes_process_state = True
         elif parsed is not None and len(self._visited) < _MAX_FOLLOWED_FUNCTIONS:
             if parsed.function not in self._visited:
                 self._visited.add(parsed.function)
@@ -138,22 +138,22 @@ class Effects:
         elif _CHANGES_STATE.fullmatch(name) or (receiver is not owner and is_stateful(receiver)):
             # Besides the known names, any method of another object with a state_dict, such as a scheduler, is assumed
             # to change that state.
-            self.on_state = True
+            self.changes_saved_state = True
         else:
-            self.unknown = True
+            self.has_unknown_effect = True
 
     def is_state(self, value: Any) -> bool:
         """Whether a change inside this attribute's value would have been saved."""
         if value is None or isinstance(value, (Dataset, DataLoader, Sampler)):
             return False
         is_data = type(value) in SCALARS or isinstance(value, (torch.Tensor, *CONTAINERS)) or is_array(value)
-        is_saved_whole = isinstance(value, nn.Module) or is_stateful(value) or is_generator(value)
-        return is_data or is_saved_whole or self._finder.is_known(value) or self._finder.is_owner(value)
+        is_saved_whole = isinstance(value, nn.Module) or is_stateful(value) or is_random_generator(value)
+        return is_data or is_saved_whole or self._finder.is_saved_elsewhere(value) or self._finder.is_owner(value)
 
     def _is_tracked(self, value: Any) -> bool:
         """Whether a global variable is a part of the training that zrun saves."""
         is_root = any(value is owner for owner in self._finder.owners().values())
-        return is_root or (self._finder.is_known(value) and self.is_state(value))
+        return is_root or (self._finder.is_saved_elsewhere(value) and self.is_state(value))
 
 
 def _is_in_data_pipeline(names: list[str]) -> bool:

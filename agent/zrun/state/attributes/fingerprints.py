@@ -16,7 +16,7 @@ from torch import nn
 
 from zrun.state.attributes.class_names import FRAMEWORKS, package_of
 from zrun.state.data.object_access import attributes_of, items_of, members_of
-from zrun.state.data.walker import CONTAINERS, Walker, is_generator, may_hold
+from zrun.state.data.walker import CONTAINERS, Walker, is_random_generator, is_walkable
 from zrun.watch.objects import digests
 from zrun.watch.process.own_modules import is_user_module
 
@@ -36,7 +36,7 @@ _MAX_BUFFER_BYTES: Final = 4 << 20
 class Rules(Protocol):
     """What the caller knows about the training. `is_script` tells the user's classes from those of libraries."""
 
-    def is_known(self, value: Any) -> bool:
+    def is_saved_elsewhere(self, value: Any) -> bool:
         """Whether another part of zrun saves the value, so that its changes do not matter here."""
 
     def is_script(self, kind: type) -> bool: ...
@@ -66,11 +66,11 @@ class Fingerprinter(Walker):
         return super().sample(container, min(budget, _SAMPLED_TENSORS) if torch.is_tensor(first_leaf) else budget)
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
-        return None if self._rules.is_known(tensor) else super().of_tensor(tensor)
+        return None if self._rules.is_saved_elsewhere(tensor) else super().of_tensor(tensor)
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         """Fingerprint a value that is neither a container nor a tensor. None means that its changes are ignored."""
-        if self._rules.is_known(value):
+        if self._rules.is_saved_elsewhere(value):
             return None
         if isinstance(value, nn.Module):
             return self.fingerprint(self._rules.tensors_of(value))
@@ -79,7 +79,7 @@ class Fingerprinter(Walker):
         identity = super().of_object(value, budget, nesting)
         # That is enough for an object in `paths`: the walk has entered it, and fingerprints each attribute separately.
         # For a random generator, the base class has included the state.
-        if id(value) in self.paths or is_generator(value) or not nesting:
+        if id(value) in self.paths or is_random_generator(value) or not nesting:
             return identity
 
         is_iterator = isinstance(value, Iterator) and not isinstance(value, io.IOBase)
@@ -129,8 +129,8 @@ def is_watched(value: Any) -> bool:
 
 def _digest_of_buffer(value: Any) -> int | None:
     """Return a checksum of a buffer such as an `array.array`, the size of a large one, or None for any other value."""
-    # `may_hold` rules out plain values, such as numbers and strings.
-    if may_hold(value) and not isinstance(value, CONTAINERS):
+    # `is_walkable` rules out plain values, such as numbers and strings.
+    if is_walkable(value) and not isinstance(value, CONTAINERS):
         with suppress(TypeError, ValueError, BufferError), memoryview(value) as view:
             return crc32(view.tobytes()) if view.nbytes <= _MAX_BUFFER_BYTES else view.nbytes
     return None

@@ -44,9 +44,9 @@ def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effe
     """Decide about a plain attribute whose saved value differs from the one that the new process has.
 
     Pass a new `effects`. It is given the work that the attribute guards, and then tells whether that work changes what
-    zrun saves (`on_state`), what a restart loses (`on_process`), or something that it cannot tell (`unknown`).
+    zrun saves (`changes_saved_state`), what a restart loses (`changes_process_state`), or something that it cannot tell (`has_unknown_effect`).
     """
-    methods = source.using(type(owner), attribute)
+    methods = source.methods_mentioning(type(owner), attribute)
 
     # A special case: the attribute says how far a progress bar has been drawn. Unless the bar is saved too, the new
     # process has a new bar at 0, so the attribute must start over with it.
@@ -65,18 +65,18 @@ def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effe
                 depends_only_on_marker = True
             effects.add(work.statements, method, owner, skipped=attribute)
 
-    if effects.on_process:
+    if effects.changes_process_state:
         # The restart has lost this work, so it should run again. That is safe only if the work cannot change the saved
         # state a second time, and if no other code needs the attribute's saved value.
         reads = sum(_count_reads(method.tree, attribute) for method in methods)
         has_other_readers = reads != sum(_count_reads(test, attribute) for test in tests)
-        if has_other_readers or effects.on_state or effects.unknown:
+        if has_other_readers or effects.changes_saved_state or effects.has_unknown_effect:
             return Verdict.UNSURE
         return Verdict.PROCESS
 
     # Without zrun, a resumed script would repeat work that depends on the marker alone. Restoring the marker prevents
     # that, which deserves a report if we cannot tell what the work does.
-    if effects.unknown and depends_only_on_marker:
+    if effects.has_unknown_effect and depends_only_on_marker:
         return Verdict.UNSURE
     return Verdict.STATE
 

@@ -32,7 +32,7 @@ class MethodSource:
     def __init__(self) -> None:
         self._parsed: dict[FunctionType, Method | None] = {}
 
-    def using(self, kind: type, attribute: str) -> list[Method]:
+    def methods_mentioning(self, kind: type, attribute: str) -> list[Method]:
         """Return the methods of a class and of its bases that mention `attribute`."""
         members = (member for base in kind.__mro__ for member in vars(base).values())
         users = (function for member in members for function in functions_of(member) if attribute in names_in(function))

@@ -28,7 +28,7 @@ from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.packing import Packer
 from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data import generators
-from zrun.state.data.walker import CONTAINERS, Found, is_generator
+from zrun.state.data.walker import CONTAINERS, Found, is_random_generator
 from zrun.state.tensors import placement
 from zrun.state.tensors.values import encode
 from zrun.watch.objects.digests import is_dense
@@ -84,11 +84,11 @@ class Serializer:
             return "module", self._finder.tensors_of(value)
         if saves_state_dict(survey, entry):
             return "state", value.state_dict()
-        if is_generator(value):
+        if is_random_generator(value):
             return "generator", generators.get_state(value)
 
-        # `cut` has the values that the survey has examined only in part.
-        if entry.path in survey.cut and isinstance(value, CONTAINERS):
+        # `partly_examined_values` has the values that the survey has examined only in part.
+        if entry.path in survey.partly_examined_values and isinstance(value, CONTAINERS):
             raise CheckpointError(f"{entry.key} has more than {survey.max_items} objects, or {TOO_LONG}")
         if not values_in(value):  # the list is empty only if there are more than MAX_VALUES
             raise CheckpointError(f"{entry.key} {TOO_LONG}")

@@ -46,7 +46,7 @@ class Restoration:
 
     The framework's callbacks for the start of training and of an epoch, the *start hooks*, may create or reset
     attributes. So `apply` runs after each of them, and `report` after the last. Each path ends up in `restored`, in
-    `left` if it is rightly left to the script, or in `problems`. The last two give the reason.
+    `left_to_script` if it is rightly left to the script, or in `problems`. The last two give the reason.
 
     Args:
         finder: Lists the live owners, and the attribute names that their methods mention.
@@ -67,9 +67,9 @@ class Restoration:
         clocks: Clocks,
     ) -> None:
         self.restored: set[str] = set()
-        self.left: dict[str, str] = {}
+        self.left_to_script: dict[str, str] = {}
         self.problems: dict[str, str] = {}
-        self.built: set[str] = set()
+        self.built_paths: set[str] = set()
         """The paths of the objects that the restore has built, because the restarted script lacked them."""
         self.is_over = False
 
@@ -87,7 +87,7 @@ class Restoration:
     def apply(self, recreated: Collection[str], *, final: bool) -> set[str]:
         """Restore what can be, and return those paths. `recreated` has those that this process has set by itself."""
         # The objects that this restore has built are listed attribute by attribute, as they were saved.
-        survey = AttributeSurvey(self._finder, lambda path, _: path in self.built)
+        survey = AttributeSurvey(self._finder, lambda path, _: path in self.built_paths)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
         self._unpacker = Unpacker(self._finder, self._owners, self._fill_built_object)
         self.restored = set()
@@ -95,7 +95,7 @@ class Restoration:
         self._follow_aliases(survey.aliases)
         self._restore_all(recreated, final=final)
         for path in self.restored:
-            self.left.pop(path, None)
+            self.left_to_script.pop(path, None)
 
         if final:  # free the saved values, and let go of the script's objects
             self.is_over = True
@@ -108,7 +108,7 @@ class Restoration:
         """Say which edits the restore has overridden and, unless `quiet`, what may make the training differ."""
         rank = current_rank()
         if rank.rank == 0:
-            removed = [path for path, reason in self.left.items() if reason == _REMOVED]
+            removed = [path for path, reason in self.left_to_script.items() if reason == _REMOVED]
             self._edits.warn(self.restored, removed)
         if quiet:
             return
@@ -128,7 +128,7 @@ class Restoration:
     # Which records to restore, and in what order
 
     def _restore_all(self, recreated: Collection[str], *, final: bool) -> None:
-        """Restore each record, or note in `left` or `problems` why not.
+        """Restore each record, or note in `left_to_script` or `problems` why not.
 
         One missing object affects its whole owner. Say that `self.writer` could not be saved, and the restart lacks it.
         Restoring `self.has_writer = True` would keep the script from creating it. So the plain values of such an owner,
@@ -142,14 +142,14 @@ class Restoration:
             if path in self.restored:
                 continue  # along with the object that holds it
             if reason := self._reason_to_leave(path):
-                self.left[path] = reason
+                self.left_to_script[path] = reason
                 continue
             if self._is_covered_by_state_dict(path):
                 continue
 
             if owner_path in missing_by_owner and is_plain(record):
                 causes_of_start_over.add(missing_by_owner[owner_path])
-                self.left[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
+                self.left_to_script[path] = f"it starts over, because {missing_by_owner[owner_path]} does"
                 continue
 
             try:
@@ -168,7 +168,7 @@ class Restoration:
         missing_by_owner: dict[str, str] = {}
         for path in [path for path in self._records if self._is_missing(path, recreated)]:
             if reason := self._reason_to_leave(path):
-                self.left[path] = reason
+                self.left_to_script[path] = reason
             elif not self._is_covered_by_state_dict(path):
                 missing_by_owner[split_path(path)[0]] = path
         return missing_by_owner
@@ -213,7 +213,7 @@ class Restoration:
         owner = self._owners.get(owner_path)
         if self._finder.is_exempt(path, owner):
             return "it is exempt"
-        if owner is None or owner_path in self.built or "omitted" in self._records[path]:
+        if owner is None or owner_path in self.built_paths or "omitted" in self._records[path]:
             return None  # the reasons below need a saved value, and an owner that the script has made
         if self._was_removed(path, owner):
             return _REMOVED
@@ -229,16 +229,18 @@ class Restoration:
         """
         owner_path, key = split_path(path)
         owner = self._owners.get(owner_path)
-        if owner is None or owner_path in self.built or "omitted" not in self._records[path]:
+        if owner is None or owner_path in self.built_paths or "omitted" not in self._records[path]:
             return False
-        return key in self._finder.names(owner).framework and is_stateful(owner)
+        return key in self._finder.names(owner).framework_only_names and is_stateful(owner)
 
     def _was_removed(self, path: str, owner: Any) -> bool:
         """Whether the earlier set-up created this attribute, and the edited script neither has nor mentions it."""
         key = split_path(path)[1]
         # Only the values that the set-up has made are saved with an outline.
         was_set_up = "outline" in self._records[path] and key != SELF
-        is_mentioned = key in self._finder.names(owner).script or key in self._finder.names(owner).inherited
+        is_mentioned = (
+            key in self._finder.names(owner).script_names or key in self._finder.names(owner).all_framework_names
+        )
         return was_set_up and not is_mentioned and key not in attributes_of(owner) and not hasattr(type(owner), key)
 
     def _is_saved(self, owner: Any, key: str) -> bool:
@@ -261,10 +263,10 @@ class Restoration:
 
         owner = self._owners[owner_path]
         names = self._finder.names(owner)
-        # `names.shared` has the attributes that are stored on the class, and not on the instance.
-        live = owner if key == SELF else attributes_of(owner).get(key, names.shared.get(key))
-        belongs_to_script = names.script and key not in names.framework
-        if sources.was_edited() and belongs_to_script and owner_path not in self.built:
+        # `names.mutable_class_attributes` has the attributes that are stored on the class, and not on the instance.
+        live = owner if key == SELF else attributes_of(owner).get(key, names.mutable_class_attributes.get(key))
+        belongs_to_script = names.script_names and key not in names.framework_only_names
+        if sources.was_edited() and belongs_to_script and owner_path not in self.built_paths:
             # Note for `report` whether the restore overwrites a value that the user has edited.
             self._edits.before_replacing(path, record, live)
 
@@ -275,7 +277,7 @@ class Restoration:
         elif "state" in record:
             # The object may keep the state and change it, and it is needed again unless this call is the last.
             state = record["state"] if final else deepcopy(record["state"])
-            live.load_state_dict(self._edits.fitted(path, record, state, live.state_dict, is_state_dict=True))
+            live.load_state_dict(self._edits.value_to_restore(path, record, state, live.state_dict, is_state_dict=True))
         elif "generator" in record:
             generators.set_state(live, record["generator"])
         else:
@@ -287,12 +289,12 @@ class Restoration:
         key = split_path(path)[1]
         record = self._records[path]
         read_old_devices(record)
-        saved = self._edits.fitted(path, record, record["tensors"], lambda: live, is_state_dict=False)
+        saved = self._edits.value_to_restore(path, record, record["tensors"], lambda: live, is_state_dict=False)
 
         def is_clock_reading(value: Any) -> bool:
             return self._clocks.clock_of(value, type(owner), key) is not None
 
-        set_attribute(owner, key, self._unpacker.merged(live, saved, is_clock_reading))
+        set_attribute(owner, key, self._unpacker.restore_value(live, saved, is_clock_reading))
 
     def _restore_module(self, module: Any, saved: Mapping[str, torch.Tensor]) -> None:
         tensors = self._finder.tensors_of(module)
@@ -307,7 +309,7 @@ class Restoration:
     def _fill_built_object(self, name: str, built: Any, keys: list[str]) -> None:
         """Restore the attributes `keys` of an object that the Unpacker has just built. Exempt ones become None."""
         self._add_new_attributes(built, keys)
-        self.built.add(name)
+        self.built_paths.add(name)
         for key in keys:
             path = f"{name}.{key}"
             if self._finder.is_exempt(path, built):
@@ -315,7 +317,7 @@ class Restoration:
             elif "tensors" in self._records.get(path, ()):
                 self._restore(path, final=False)
             else:
-                self.built.discard(name)
+                self.built_paths.discard(name)
                 raise CheckpointError(f"a {type(built).__name__} in it cannot be built without its attribute {key}")
 
     def _add_new_attributes(self, built: Any, saved_keys: list[str]) -> None:

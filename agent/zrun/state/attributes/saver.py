@@ -23,7 +23,7 @@ from zrun.state.attributes.loaded_attributes import LoadedAttributes
 from zrun.state.attributes.records import Serializer, saves_state_dict, values_in
 from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unsavable import Unsavable
-from zrun.state.data.walker import CONTAINERS, Found, is_generator
+from zrun.state.data.walker import CONTAINERS, Found, is_random_generator
 from zrun.watch.objects.shards import address
 
 SaveRule = Callable[[str, list[torch.Tensor]], bool]
@@ -51,7 +51,7 @@ class AttributeSaver:
         self.left_to_hooks: set[str] = set()
         """The paths of values that a start hook has created, and that cannot be saved. The hook must recreate them."""
 
-    def is_late(self, path: str, value: Any) -> bool:
+    def is_created_after_setup(self, path: str, value: Any) -> bool:
         """Whether the object was created after the set-up and the start hooks, so that a restart would lack it."""
         return self._set_up_objects.get(path) is not type(value)
 
@@ -83,7 +83,7 @@ class AttributeSaver:
         """Whether to save an attribute even if it never changes, because a restart might give it another value."""
         is_selected = save_rule(entry.path, self._own_tensors(entry.value))
         is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
-        if saves_state_dict(survey, entry) or is_generator(entry.value):
+        if saves_state_dict(survey, entry) or is_random_generator(entry.value):
             return True
         if is_wanted:
             return self._check_savable(survey, entry, by_hook=by_hook)
@@ -97,7 +97,7 @@ class AttributeSaver:
     def _own_tensors(self, value: Any) -> list[torch.Tensor]:
         """Return the tensors in a value, without those that another part of zrun saves, such as the weights."""
         leaves = values_in(self._finder.tensors_of(value) if isinstance(value, nn.Module) else value)
-        return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_known(leaf)]
+        return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor) and not self._finder.is_saved_elsewhere(leaf)]
 
     def _comes_from_framework_load(self, entry: Found, fingerprint: Any) -> bool:
         """Whether this process has read the value from the framework's checkpoint, or may have computed it from it.
@@ -109,7 +109,7 @@ class AttributeSaver:
     def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
         """Return whether the value can be serialized, and deal with one that cannot. Nothing is stored."""
         try:
-            self._serializer.serialize(survey, entry, is_late=self.is_late(entry.path, entry.value))
+            self._serializer.serialize(survey, entry, is_late=self.is_created_after_setup(entry.path, entry.value))
         except CheckpointError as error:
             if by_hook:
                 self.left_to_hooks.add(entry.path)
@@ -122,7 +122,7 @@ class AttributeSaver:
     def _framework_would_restore(self, entry: Found) -> bool:
         """Whether a resume from the framework's own checkpoint would bring back this attribute of the script."""
         # One sign is that such a load has set it. That does not count for a name that a framework's base class uses.
-        belongs_to_framework = entry.key in self._finder.names(owner_of(entry)).inherited
+        belongs_to_framework = entry.key in self._finder.names(owner_of(entry)).all_framework_names
         if entry.path in self._framework_load.paths and not belongs_to_framework:
             return True
 
@@ -138,7 +138,7 @@ class AttributeSaver:
         """
         records: dict[str, Any] = {}
         duplicates = _DuplicateFilter()
-        survey = AttributeSurvey(self._finder, self.is_late)
+        survey = AttributeSurvey(self._finder, self.is_created_after_setup)
 
         for path, entry in survey.attributes.items():
             is_unchanged = path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry)
@@ -148,7 +148,7 @@ class AttributeSaver:
                 continue
 
             self.paths_to_save.add(path)  # even if it returns to its first value
-            is_late = self.is_late(path, entry.value)
+            is_late = self.is_created_after_setup(path, entry.value)
             try:
                 record, tensors = self._serializer.serialize(survey, entry, is_late=is_late)
             except CheckpointError as error:
@@ -161,7 +161,7 @@ class AttributeSaver:
                 if path in outlines:
                     record["outline"] = outlines[path]
 
-        self._unsavable.report_unreachable(survey, records, self.is_late)
+        self._unsavable.report_unreachable(survey, records, self.is_created_after_setup)
         return records
 
 

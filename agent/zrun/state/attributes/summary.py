@@ -17,19 +17,21 @@ def write_summary(survey: AttributeSurvey, restoration: Restoration | None) -> N
         path: f"only a sample of its {len(container)} items is examined"
         for path, container in _sampled_containers(survey).items()
     }
-    unseen |= {path: f"zrun sees only a part of a {type(value).__name__}" for path, value in survey.opaque.items()}
+    unseen |= {
+        path: f"zrun sees only a part of a {type(value).__name__}" for path, value in survey.opaque_objects.items()
+    }
 
     if restoration is None:
         attribute_record.write([], {}, unseen)
     else:
-        not_restored = restoration.left | restoration.problems
+        not_restored = restoration.left_to_script | restoration.problems
         attribute_record.write(sorted(restoration.restored), not_restored, unseen)
 
 
 def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
     """Return, by path, the containers that are so large that zrun looks for changes in only a sample of their items."""
-    # `survey.cut` has the values at which the walk has reached one of its limits.
-    values = survey.cut | {path: entry.value for path, entry in survey.attributes.items()}
+    # `survey.partly_examined_values` has the values at which the walk has reached one of its limits.
+    values = survey.partly_examined_values | {path: entry.value for path, entry in survey.attributes.items()}
     return {
         path: value
         for path, value in values.items()
@@ -38,7 +40,7 @@ def _sampled_containers(survey: AttributeSurvey) -> dict[str, Any]:
 
 
 def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
-    if path in survey.cut or len(container) > MAX_VALUES:
+    if path in survey.partly_examined_values or len(container) > MAX_VALUES:
         return True
     # A smaller container is sampled only if it holds tensors or containers, judging by one item, and too many of them.
     has_structure = any(isinstance(element, (torch.Tensor, *CONTAINERS)) for _, element in survey.sample(container, 1))

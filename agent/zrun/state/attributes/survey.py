@@ -13,7 +13,7 @@ from torch import nn
 from zrun.state.attributes.attributes import SELF, Attributes, metric_state_names, owner_of
 from zrun.state.attributes.fingerprints import Fingerprinter, is_stateful, is_watched
 from zrun.state.data.object_access import items_of
-from zrun.state.data.walker import CONTAINERS, Found, Walker, is_generator, may_hold
+from zrun.state.data.walker import CONTAINERS, Found, Walker, is_random_generator, is_walkable
 from zrun.watch.process.own_modules import is_user_module
 
 _PROBED_ITEMS: Final = 256
@@ -79,9 +79,9 @@ class AttributeSurvey(Fingerprinter):
         is_owner = is_extra_module or is_root or rules.is_owner(owner)
         if not is_owner:
             # The walk ends here. If nothing saves the object, `zrun describe` lists it as seen only in part.
-            is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_generator(owner)
-            if is_watched(owner) and not is_saved_whole and not rules.is_known(owner):
-                self.opaque[entry.path] = owner
+            is_saved_whole = isinstance(owner, (nn.Module, *CONTAINERS)) or is_random_generator(owner)
+            if is_watched(owner) and not is_saved_whole and not rules.is_saved_elsewhere(owner):
+                self.opaque_objects[entry.path] = owner
             return None
 
         uses_state_dict = is_stateful(owner) and not self._is_built_from_attributes(entry)
@@ -104,7 +104,11 @@ class AttributeSurvey(Fingerprinter):
 
     def _is_module_outside_models(self, entry: Found) -> bool:
         """Whether it is a module outside the models. Its parameters and buffers are saved with its holder."""
-        return entry.holder is not None and isinstance(entry.value, nn.Module) and not self._rules.is_known(entry.value)
+        return (
+            entry.holder is not None
+            and isinstance(entry.value, nn.Module)
+            and not self._rules.is_saved_elsewhere(entry.value)
+        )
 
 
 def _may_hold_objects(container: Any) -> bool:
@@ -114,7 +118,7 @@ def _may_hold_objects(container: Any) -> bool:
     probe = Walker()
     values = [item for _, item in probe.sample(container, _PROBED_ITEMS)]
     for _ in range(_PROBED_LEVELS):
-        if any(may_hold(member) and not isinstance(member, CONTAINERS) for member in values):
+        if any(is_walkable(member) and not isinstance(member, CONTAINERS) for member in values):
             return True
         containers = [member for member in values if isinstance(member, CONTAINERS)][:_PROBED_ITEMS]
         values = [item for inner in containers for _, item in probe.sample(inner, _PROBED_INNER_ITEMS)]

@@ -52,7 +52,7 @@ class Unpacker:
         self._written: set[int] = set()
         """The ids of the live tensors that have been filled. Two attributes may start out sharing one tensor."""
 
-    def merged(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
+    def restore_value(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
         """Return the restored value: `live` itself, filled from `saved`, if that is possible, and else a new one.
 
         `is_reading(value)` says whether the restarted script has read that value from a clock.
@@ -65,7 +65,7 @@ class Unpacker:
         if is_clock(saved):
             # A timer such as `self.start = time.time()` starts over, so it keeps the value that the script has set.
             clock, seconds, starts_over = saved[CLOCK]
-            return live if starts_over and is_reading(live) else clocks.reading(clock, seconds)
+            return live if starts_over and is_reading(live) else clocks.clock_value_after(clock, seconds)
         if is_stand_in(saved, DEFAULTDICT):
             factory, saved = saved[DEFAULTDICT]
             live = live if isinstance(live, dict) else self._defaultdict(factory)
@@ -79,7 +79,7 @@ class Unpacker:
     def _sequence(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
         # Pair each saved item with the live one at its position, or with None if there is none.
         pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
-        values = [self.merged(old, new, is_reading) for old, new in pairs]
+        values = [self.restore_value(old, new, is_reading) for old, new in pairs]
         if isinstance(saved, tuple):
             return tuple(values)
         sequence = live if type(live) is type(saved) else copy(saved)
@@ -95,7 +95,7 @@ class Unpacker:
         for key, item in saved.items():
             # An inner defaultdict's factory may be a lambda, which was not saved. The outer factory can recreate it.
             needs_template = key not in before and factory is not None and is_stand_in(item, DEFAULTDICT)
-            items[key] = self.merged(factory() if needs_template else before.get(key), item, is_reading)  # type: ignore[misc]
+            items[key] = self.restore_value(factory() if needs_template else before.get(key), item, is_reading)  # type: ignore[misc]
         target.clear()
         target.update(items)
         return target
@@ -134,8 +134,8 @@ class Unpacker:
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
 
-        # `is_known` finds a tensor that is restored elsewhere, such as a parameter, and must not be overwritten.
-        holds_other_state = id(live) in self._written or self._finder.is_known(live)
+        # `is_saved_elsewhere` finds a tensor that is restored elsewhere, such as a parameter, and must not be overwritten.
+        holds_other_state = id(live) in self._written or self._finder.is_saved_elsewhere(live)
         # An inference tensor cannot be written, and neither can an expanded one, which has a stride of 0.
         if holds_other_state or live.is_inference() or 0 in live.stride():
             duplicate = saved.to(live.device, copy=True)

@@ -55,7 +55,7 @@ class Unsavable:
 
         if framework_restores:
             self.reason_to_give_up = f"{label}.{reason}, and the framework's checkpoint restores it"
-        elif self.reports_risks and entry.key not in self._finder.names(owner).framework:
+        elif self.reports_risks and entry.key not in self._finder.names(owner).framework_only_names:
             # Only the script's attributes are reported, not those that the framework's own methods alone mention.
             name = "state_dict()" if entry.key == SELF else entry.key
             message = f"{label}.{name} changed during training but is not saved"
@@ -70,7 +70,9 @@ class Unsavable:
         `is_late` if training has created it. A restart must then build it, which needs records of all its attributes.
         """
         if not survey.is_complete and self.reports_risks:
-            last_path = next(reversed(survey.cut))  # the last place at which the walk has hit a limit
+            last_path = next(
+                reversed(survey.partly_examined_values)
+            )  # the last place at which the walk has hit a limit
             message = f"the script holds too many objects, so the attributes in {last_path} are not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, HINT).report(current_rank())
 

@@ -15,7 +15,7 @@ def write(restored: Sequence[str], not_restored: Mapping[str, str], unseen: Mapp
     """Replace the record. It has paths and reasons, but no values, which may be secret."""
     if not env.get(env.RUN_DIR):
         return
-    file = RunFolder(Path(env.get(env.RUN_DIR))).attributes
+    file = RunFolder(Path(env.get(env.RUN_DIR))).attributes_report_file
     record = {"attempt": current_rank().attempt, "restored": restored, "not_restored": not_restored, "unseen": unseen}
     with suppress(OSError):  # a full disk is reported by whatever needs it more
         make_folder(file.parent)

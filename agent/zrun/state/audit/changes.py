@@ -36,7 +36,7 @@ class Changes:
         self._train_state = train_state
         self._exemptions = Exemptions()
         scan = Scan(train_state)
-        self.cost = scan.cost
+        self.cost = scan.fingerprint_count
         """The work that the latest scan took, by which the caller decides how often to check."""
         self._initial = scan.entries
         self._structure = _structure(scan)
@@ -54,7 +54,7 @@ class Changes:
         attributes cannot be judged.
         """
         scan = Scan(self._train_state, captured=values is not None)
-        self.cost = scan.cost
+        self.cost = scan.fingerprint_count
 
         # Except at a save, FSDP2 may expose its parameters in the compute dtype.
         reshaped = self._reshaped_paths(scan, compare_dtypes=values is not None)
@@ -110,7 +110,7 @@ class Changes:
             if is_in_dataset and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue
             # A scratch attribute is always overwritten before it is read.
-            if is_scratch(entry.owner, entry.attribute, tensor=entry.tensor):
+            if is_scratch(entry.owner, entry.attribute, tensor=entry.holds_tensor):
                 continue
             # Library layers set and clear derived attributes on their own.
             is_library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes

@@ -24,13 +24,13 @@ from zrun.state.audit.usage import REFLECTION
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.object_access import members_of
 from zrun.state.data.sampler_state import has_state_dict, is_plain_data
-from zrun.state.data.walker import FUNCTIONS, Found, Walker, is_generator
+from zrun.state.data.walker import FUNCTIONS, Found, Walker, is_random_generator
 from zrun.watch.objects.digests import is_dense, sampled_digest, version_of
 from zrun.watch.objects.shards import address, is_wrapper
 from zrun.watch.process.own_modules import is_user_module
 
 _TENSOR_COST: Final = 8
-"""What a tensor or a module adds to a scan's `cost`, by which the audit decides how often to scan."""
+"""What a tensor or a module adds to a scan's `fingerprint_count`, by which the audit decides how often to scan."""
 _identities: Final = WeakIdKeyDictionary()
 """A unique token for each live tensor. Unlike an id, a token is never reused for a later tensor."""
 
@@ -54,7 +54,7 @@ class Entry(NamedTuple):
     ownership: Ownership
     owner: type
     attribute: str
-    tensor: bool = False
+    holds_tensor: bool = False
 
 
 class _Root(NamedTuple):
@@ -124,12 +124,12 @@ class Scan(Walker):
             path = f"{label_of(component)}.{name}".rstrip(".")
             attributes = vars(module)
             managed = [key for key in attributes if key.startswith(managed_prefixes)] if managed_prefixes else []
-            managed += model.replaced.get(id(module), ())  # views of memory that may have been freed
+            managed += model.engine_parameters.get(id(module), ())  # views of memory that may have been freed
             self._roots[path] = _Root(module, ownership, restored_by_module[name].union(managed))
             self._add_hook_count(path, module, ownership)
 
         self._add_tensors(model, ownership)
-        self.cost += _TENSOR_COST * len(model.modules)
+        self.fingerprint_count += _TENSOR_COST * len(model.modules)
 
     def _add_hook_count(self, path: str, module: nn.Module, ownership: Ownership) -> None:
         """Add an entry for the number of the user's forward hooks, since a restart loses those added in training."""
@@ -229,14 +229,14 @@ class Scan(Walker):
         if is_transparent(value) and not isinstance(value, partial):
             return type(value)  # its attributes get entries of their own
         is_unsaved_generator = (
-            is_generator(value) and not self._ownership.in_loader and id(value) not in self._saved_ids
+            is_random_generator(value) and not self._ownership.in_loader and id(value) not in self._saved_ids
         )
         if is_unsaved_generator or isinstance(value, (*FUNCTIONS, partial)):
             return super().of_object(value, budget, nesting)
         return None
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
-        self.cost += _TENSOR_COST
+        self.fingerprint_count += _TENSOR_COST
         if is_dense(tensor) and tensor.numel() and not tensor.untyped_storage().nbytes():
             return None  # a view of a gathered parameter that has been freed
         if tensor.grad_fn is not None or (not self._ownership.in_loader and _storage(tensor) in self._saved_storages):
@@ -257,7 +257,7 @@ class Scan(Walker):
             tensors += (
                 value for state in optimizer.state.values() if isinstance(state, dict) for value in state.values()
             )
-        self.cost += len(tensors)
+        self.fingerprint_count += len(tensors)
         return {_storage(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor)}
 
 
@@ -269,7 +269,7 @@ def label_of(component: str) -> str:
 def _index_models(train_state: TrainState, *, captured: bool) -> dict[str, ModuleIndex]:
     """List the submodules and tensors of each component that is an nn.Module."""
     components = train_state.models | train_state.stateful
-    captured_indexes = train_state.indexes() if captured else {}
+    captured_indexes = train_state.module_indexes() if captured else {}
     return {
         name: captured_indexes.get(name) or index_module(owner)
         for name, owner in components.items()

@@ -51,14 +51,14 @@ def state_attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
     elif in_loader:
         names -= usage.read_caches  # assigned while reading, such as open files
     else:
-        names -= usage.outputs  # assigned by forward() and never read, such as attention maps
+        names -= usage.forward_output_names  # assigned by forward() and never read, such as attention maps
     names -= declared_transient(owner)  # listed by the user in `zrun_transient`
 
     # A private name counts only if the user's methods mention it, and a dict only in an object of the user's class.
     return {
         name: attributes[name]
         for name in names
-        if (not name.startswith("_") or name in usage.mentioned)
+        if (not name.startswith("_") or name in usage.mentioned_names)
         and "cache" not in name
         and (usage.user_classes or not isinstance(attributes[name], dict))
     }
@@ -67,7 +67,7 @@ def state_attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
 def restored_names(owner: Any) -> frozenset[str]:
     """Return the names that the object's load methods and load hooks mention. Those attributes count as restored."""
     attributes = getattr(owner, "__dict__", {})
-    restored = usage_of(type(owner)).restored
+    restored = usage_of(type(owner)).restored_names
     for hooks in filter(None, map(attributes.get, _LOAD_HOOKS)):
         restored = restored.union(*(code.co_names for hook in hooks.values() for code in code_of(hook)))
     return restored

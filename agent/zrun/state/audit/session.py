@@ -48,7 +48,7 @@ class Audit:
         self._context = context
         self._train_state = train_state
         self._resumed_step = step
-        self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.obstacles()]
+        self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.inexact_resume_reasons()]
 
         self._state_guard = Guard("the audit of unsaved state", context.warn)
         self._optimizer_guard = Guard("the audit of optimizers and schedulers", context.warn)
@@ -139,7 +139,7 @@ class Audit:
         loader = self._train_state.loader
         if self._consensus is None or not isinstance(loader, Loader):
             return
-        digests_of_ranks = set(self._consensus.numbers(loader.digest))
+        digests_of_ranks = set(self._consensus.gather_integers(loader.digest))
         if len(digests_of_ranks) == 1:
             return
 

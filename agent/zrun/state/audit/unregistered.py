@@ -86,7 +86,7 @@ class Unregistered:
         saved = set(map(id, owners))
         for owner in owners:  # grows during the iteration
             attributes = getattr(owner, "__dict__", {})
-            for name in attributes.keys() & usage_of(type(owner)).restored:
+            for name in attributes.keys() & usage_of(type(owner)).restored_names:
                 for member in _members(attributes[name]):
                     # A scheduler's load method may mention its optimizer, but does not restore that optimizer's state.
                     scheduled = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)

@@ -35,17 +35,17 @@ class Usage:
         return [base for base in self.kind.__mro__ if is_user_module(base.__module__)]
 
     @cached_property
-    def mentioned(self) -> frozenset[str]:
+    def mentioned_names(self) -> frozenset[str]:
         """Used anywhere in the user's methods."""
         return frozenset(name for code in self._user_code() for name in code.co_names)
 
     @cached_property
-    def restored(self) -> frozenset[str]:
+    def restored_names(self) -> frozenset[str]:
         """Used when the object loads its state."""
         return frozenset(name for code in self._reachable(_LOADERS) for name in code.co_names)
 
     @cached_property
-    def outputs(self) -> frozenset[str]:
+    def forward_output_names(self) -> frozenset[str]:
         """Assigned by forward() and never read by the class, such as attention maps kept for logging."""
         if not self.user_classes:
             return frozenset()

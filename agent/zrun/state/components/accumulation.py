@@ -23,7 +23,7 @@ class Accumulation:
     update makes the step resumable.
 
     With several optimizers, that can lose gradients. Say that A updates in every step, and B in every fourth. Steps 1
-    to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in `unprotected`.
+    to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in `unprotected_optimizers`.
     """
 
     def __init__(self, train_state: TrainState) -> None:
@@ -35,7 +35,7 @@ class Accumulation:
         """The ids of the optimizers that have run in the current step."""
         self._carried: dict[int, tuple[str, torch.Tensor, weakref.ref[torch.Tensor]]] = {}
         """By id of an optimizer that was idle in the last resumable step: its name, a parameter and its gradient."""
-        self.unprotected: set[str] = set()
+        self.unprotected_optimizers: set[str] = set()
         """Optimizers that have consumed gradients from a step that another optimizer made resumable."""
 
         self._patches = acquire("accumulation") if train_state.optimizers else None
@@ -87,7 +87,7 @@ class Accumulation:
             name, parameter, gradient_ref = carried
             # The same tensor means that zero_grad() has not dropped the gradient since that step.
             if parameter.grad is not None and parameter.grad is gradient_ref():
-                self.unprotected.add(name)
+                self.unprotected_optimizers.add(name)
 
 
 def _has_unreduced_gradients(module: nn.Module) -> bool:

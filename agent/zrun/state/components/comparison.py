@@ -4,7 +4,7 @@ Each rank sends rank 0 what it knows of its own shards. There a `Judge` (zrun.st
 each rank gets back only what concerns it.
 
 A *part* is the state of one rank. In a running job, each process holds one part, so all the lists "for each part"
-below have one item. `Parts` carries the messages: `collect` gathers on rank 0, and `answer` calls a function on rank 0
+below have one item. `Parts` carries the messages: `collect` gathers on rank 0, and `compute_and_scatter` calls a function on rank 0
 and scatters its result.
 
 A *unit* is a set of a part's shards that are distributed alike, such as the weights that DDP replicates. They are
@@ -21,7 +21,7 @@ from zrun.formats.checkpoint.catalog import Catalog
 from zrun.state.parts import Parts
 from zrun.state.tensors.families import PER_RANK, ShardMetadata, build_catalog, condense
 from zrun.state.tensors.judge import Judge
-from zrun.state.tensors.planner import Comparison, assign
+from zrun.state.tensors.planner import Comparison, assign_writers
 
 Digests = Callable[[list[list[int]]], Sequence[Mapping[int, str]]]
 """Given the indices of each part's shards that others hold too, returns their digests. Called on all ranks."""
@@ -41,25 +41,25 @@ def compare_parts(
     """
     # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
     patterns, places = _collect(parts, shards)
-    # `judge()` creates the Judge at its first call. That is inside `answer`, which passes an error on to all ranks.
+    # `judge()` creates the Judge at its first call. That is inside `compute_and_scatter`, which passes an error on to all ranks.
     judge = cache(partial(Judge, patterns, places))
-    unit_numbers = parts.answer(lambda: judge().units)
+    unit_numbers = parts.compute_and_scatter(lambda: judge().units)
     own_parts = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
-    shared_units = parts.answer(lambda: judge().shared())
+    shared_units = parts.compute_and_scatter(lambda: judge().find_shared_units())
     digests = digests_of([part.indices_in(units) for part, units in zip(own_parts, shared_units, strict=True)])
     for part, part_digests in zip(own_parts, digests, strict=True):
         part.digests = part_digests
 
     # Round 2: one digest for each shared unit shows the units that differ between parts.
     summaries = parts.collect([part.summaries(units) for part, units in zip(own_parts, shared_units, strict=True)])
-    disputed_units = parts.answer(lambda: judge().disputed(summaries))
+    disputed_units = parts.compute_and_scatter(lambda: judge().find_differing_units(summaries))
 
     # Round 3: one digest for each shard of those units gives the verdicts, on who holds equal content.
     details = parts.collect([part.details(units) for part, units in zip(own_parts, disputed_units, strict=True)])
-    answers = parts.answer(lambda: judge().verdicts(details))
+    answers = parts.compute_and_scatter(lambda: judge().verdicts(details))
     return [
-        assign(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
-        for number, part, answer in zip(parts.own, own_parts, answers, strict=True)
+        assign_writers(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
+        for number, part, answer in zip(parts.own_parts, own_parts, answers, strict=True)
     ]
 
 

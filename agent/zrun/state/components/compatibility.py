@@ -41,11 +41,11 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One mismatch. `--allow-changed KEY` accepts it, and the components and tensors in `skip` are then not loaded."""
+    """One mismatch. `--allow-changed KEY` accepts it, and the components and tensors in `names_to_skip` are then not loaded."""
 
     key: str
     text: str
-    skip: frozenset[str] = frozenset()
+    names_to_skip: frozenset[str] = frozenset()
 
 
 def find_differences(

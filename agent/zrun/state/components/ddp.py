@@ -22,7 +22,7 @@ class DdpState:
         self._ddp = ddp
         self._bucket_order = order_of(ddp)
 
-    def obstacles(self) -> list[str]:
+    def inexact_resume_reasons(self) -> list[str]:
         """Return the reasons, known before training, why a resume cannot be exact."""
         reasons = [self._bucket_order.obstacle()]
         unknown = comm_hooks.unknown_state(self._ddp)

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from zrun.restart.models.module import ModuleIndex
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.engines.adapter import Partition, Segment
-from zrun.watch.objects.engines.registry import needs_adapter, unsupported
+from zrun.watch.objects.engines.registry import needs_adapter, unsupported_error
 from zrun.watch.objects.engines.segments import shards_of
 from zrun.watch.objects.shards import Shard
 
@@ -38,7 +38,9 @@ class EngineState:
             for component, model in models.items()
             for name, adapter in model.adapters.items()
         }
-        self.weights = {id(partition.tensor): partition for model in models.values() for partition in model.partitions}
+        self.partitions_by_tensor_id = {
+            id(partition.tensor): partition for model in models.values() for partition in model.partitions
+        }
         """The partitions of sharded parameters, by the id of their tensor."""
         self._masters = {
             id(adapter.optimizer()): groups
@@ -76,7 +78,7 @@ class EngineState:
         example_by_class = {type(value): (name, value) for name, value in undescribed}
         for name, value in example_by_class.values():
             if needs_adapter(value):
-                raise unsupported(f"{name}, which uses {type(value).__module__}.{type(value).__qualname__}")
+                raise unsupported_error(f"{name}, which uses {type(value).__module__}.{type(value).__qualname__}")
 
     def apply_casts(self) -> None:
         """Call before a save or a load, so that the parameters have the dtypes in which they are trained."""
@@ -87,12 +89,12 @@ class EngineState:
         """Return what the optimizer updates, group by group, or None if these are all ordinary parameters."""
         if id(optimizer) in self._masters:
             return self._masters[id(optimizer)]
-        if not self.weights:
+        if not self.partitions_by_tensor_id:
             return None
 
         # Without master weights, the optimizer's "parameters" may be the engine's flat tensors themselves.
         groups = [
-            [self.weights.get(id(parameter), parameter) for parameter in group["params"]]
+            [self.partitions_by_tensor_id.get(id(parameter), parameter) for parameter in group["params"]]
             for group in optimizer.param_groups
         ]
         return groups if any(isinstance(member, Partition) for group in groups for member in group) else None
@@ -117,7 +119,7 @@ class EngineState:
             component = name.partition("/")[0]
             if name in skip or component in skip:
                 continue
-            saved_name = f"master/{name}" if source.has(f"master/{name}") else name
+            saved_name = f"master/{name}" if source.has_tensor(f"master/{name}") else name
             for shard in shards_of(saved_name, tensor, segment):
                 fill_converted(source, shard)
 
@@ -134,13 +136,15 @@ class EngineState:
         }
 
         # An empty storage has the address 0, which identifies nothing.
-        weight_addresses = {partition.tensor.untyped_storage().data_ptr() for partition in self.weights.values()} - {0}
+        weight_addresses = {
+            partition.tensor.untyped_storage().data_ptr() for partition in self.partitions_by_tensor_id.values()
+        } - {0}
         for partition in (partition for groups in self._masters.values() for group in groups for partition in group):
             if partition.tensor.untyped_storage().data_ptr() in weight_addresses:
                 continue  # in full precision, the master weights may be the weights
             for segment in partition.segments:
                 if id(segment.parameter) not in names:
-                    raise unsupported(
+                    raise unsupported_error(
                         f"a parameter of shape {tuple(segment.shape)} that an engine trains but no model contains",
                         "make it part of the module that the engine wraps",
                     )
@@ -150,7 +154,7 @@ class EngineState:
 def fill_converted(source: CheckpointReader, shard: Shard) -> None:
     """Fill a shard from a tensor that may have been saved in another dtype."""
     staged = shard.local.to(source.dtype(shard.name))
-    source.fill(replace(shard, local=staged))
+    source.read_into_shard(replace(shard, local=staged))
     if staged is not shard.local:
         shard.local.copy_(staged)
 
@@ -164,7 +168,7 @@ def _check_not_managed(component: str, parameters: Sequence[torch.Tensor]) -> No
     """Raise CheckpointError if these parameters belong to an engine, which the script must then have left out."""
     for mark, engine in _MANAGED_BY.items():
         if any(mark in vars(parameter) for parameter in parameters):
-            raise unsupported(
+            raise unsupported_error(
                 f"{component} without the {engine} wrapper that manages its parameters",
                 "pass the engine or wrapper to Session, not the module inside it",
             )

@@ -101,7 +101,7 @@ class InitialLayout:
                 initial_shapes[name] = _encode_form(name, initial)
         return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
-    def misfits(self, models: Mapping[str, ModuleIndex]) -> list[str]:
+    def unrestorable_changes(self, models: Mapping[str, ModuleIndex]) -> list[str]:
         """Describe the parameters that training has added, removed or changed in a way that `adopt` cannot repeat."""
         now = _parameter_forms(models)
         repeatable = {
@@ -122,7 +122,7 @@ class InitialLayout:
     def adopt(self, component: str, model: ModuleIndex, source: CheckpointReader, skip: Collection[str]) -> None:
         """Give the model's tensors the forms that they have in `source`. Those in `skip` are not cast or resized."""
         for name, tensor in (model.parameters | model.buffers).items():
-            if is_lazy(tensor) and source.has(full_name := f"{component}/{name}"):
+            if is_lazy(tensor) and source.has_tensor(full_name := f"{component}/{name}"):
                 tensor.materialize(source.shape(full_name), dtype=source.dtype(full_name))
 
         self._cast_parameters(component, model, source, skip)
@@ -133,7 +133,7 @@ class InitialLayout:
     ) -> None:
         for name, parameter in model.parameters.items():
             full_name = f"{component}/{name}"
-            if full_name in skip or not source.has(full_name) or source.dtype(full_name) == parameter.dtype:
+            if full_name in skip or not source.has_tensor(full_name) or source.dtype(full_name) == parameter.dtype:
                 continue
             if model.can_cast(parameter):
                 _cast(parameter, source.dtype(full_name))
@@ -154,11 +154,11 @@ class InitialLayout:
             if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
                 continue
 
-            if source.has(full_name):
+            if source.has_tensor(full_name):
                 _resize_buffer(model, name, source, full_name)
             elif full_name not in self._initial_buffers:
                 # Neither the checkpoint nor the script has it, so it is left from the failed load of a newer one.
-                model.put(name, None)
+                model.set_buffer(name, None)
 
 
 def _resize_buffer(model: ModuleIndex, name: str, source: CheckpointReader, full_name: str) -> None:
@@ -179,7 +179,7 @@ def _resize_buffer(model: ModuleIndex, name: str, source: CheckpointReader, full
         # In place: DDP may hold a reference.
         buffer.set_(resized.untyped_storage(), 0, resized.shape, resized.stride())
     else:
-        model.put(name, resized)
+        model.set_buffer(name, resized)
 
 
 class RequiresGradFlags:

@@ -1,7 +1,7 @@
 """Merges the values of all ranks. The first holder's value is shared, and differing ones are stored by rank.
 
 *Values* are the JSON side of a state: all but its tensors. A *part* is what one rank holds, or held in a snapshot.
-`parts.collect` sends one item for each part to rank 0, and `parts.answer` returns what rank 0 computes for each.
+`parts.collect` sends one item for each part to rank 0, and `parts.compute_and_scatter` returns what rank 0 computes for each.
 
 Ranks with the same keys form a group. Only its first rank sends all its values; the others send those that differ.
 """
@@ -37,11 +37,11 @@ def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Cal
         return [groups[keys][0] for keys, _ in digests]
 
     # Each part learns whether it is the first of its group, and if so sends all its values.
-    leading = parts.answer(lambda: [part == first for part, first in enumerate(firsts())])
+    leading = parts.compute_and_scatter(lambda: [part == first for part, first in enumerate(firsts())])
     bases = parts.collect([part_values if leads else None for part_values, leads in zip(values, leading, strict=True)])
 
     # A part that differs from its group's first gets the values of that one, and answers with the differences.
-    references = parts.answer(
+    references = parts.compute_and_scatter(
         lambda: [None if digests[part] == digests[first] else bases[first] for part, first in enumerate(firsts())]
     )
     changes = parts.collect(

@@ -37,9 +37,9 @@ def model_shards(component: str, model: ModuleIndex, without: Container[str] = (
             continue
 
         # DDP keeps synced parameters equal, and overwrites broadcast buffers with those of its first rank.
-        if name in model.synced:
+        if name in model.ddp_synced_parameters:
             copies = Replication.EQUAL
-        elif name in model.broadcast:
+        elif name in model.ddp_broadcast_buffers:
             copies = Replication.FIRST
         else:
             copies = Replication.OWN
@@ -56,7 +56,7 @@ def load_tensors(component: str, model: ModuleIndex, source: CheckpointReader, s
             source.start_fill(shard)
     source.finish()
 
-    for name, module in model.extra.items():
+    for name, module in model.extra_state_modules.items():
         key = f"{component}/{name}._extra_state"
         if key in source.values:
             module.set_extra_state(decode(source.values[key], partial(placement.read, source)))
@@ -87,7 +87,7 @@ def custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
         # If the module contains an engine, or parameters that an engine has replaced, its state_dict() would gather the
         # whole model. An OmittedState never calls it, and reports the state as missing.
         contents = index_module(module)
-        if contents.adapters or any(id(inner) in model.replaced for inner in module.modules()):
+        if contents.adapters or any(id(inner) in model.engine_parameters for inner in module.modules()):
             states.append(OmittedState(f"{component}/{name}", module))
         else:
             saved_anyway = {*contents.parameters, *contents.buffers, *contents.aliases}  # aliases name tied tensors

@@ -137,7 +137,9 @@ class OptimizerState:
         # Replace the entries of `optimizer.state`. `loading` keeps the old ones, whose tensors are reused.
         state = self._inner.state
         shared = self.shared_state()
-        loading = Loading(source, skip, previous=dict(state), taken=reserved_addresses(self._parameters.values()))
+        loading = Loading(
+            source, skip, previous_state=dict(state), protected_addresses=reserved_addresses(self._parameters.values())
+        )
         state.clear()
         for group, parameters in zip(self._inner.param_groups, self._updated(), strict=True):
             for parameter in parameters:
@@ -194,12 +196,12 @@ class OptimizerState:
         source = loading.source
         name = self._name(parameter)
         key = f"{self.name}/{name}"
-        if source.values.get(key) is None or name in loading.skip:
+        if source.values.get(key) is None or name in loading.skipped_parameters:
             return None
         require_portable(source, key)
         on_host = source.values.get(f"host/{key}", ())  # only checkpoints up to 0.5.0 list the tensors on the CPU
         allocator = StateAllocator(source, (name, parameter), group, on_host)
-        return loading.read_entry(key, loading.previous.get(parameter), allocator, self.tensors)
+        return loading.read_entry(key, loading.previous_state.get(parameter), allocator, self.tensors)
 
     def _load_hyperparameters(self, source: CheckpointReader) -> None:
         """Restore each group's `lr`, `betas` and so on, also in the local optimizer of ZeroRedundancyOptimizer."""

@@ -58,8 +58,8 @@ class OptimizerSet:
         """Load in place, except the optimizers and parameters in `skip`."""
         tensors = self._master_weights()
         for name, tensor in tensors.items():
-            if source.has(name) and _outermost(name) not in skip:
-                source.fill(make_shard(name, tensor, Replication.OWN))
+            if source.has_tensor(name) and _outermost(name) not in skip:
+                source.read_into_shard(make_shard(name, tensor, Replication.OWN))
         for saver in self.states():
             # Older checkpoints have no inner optimizers.
             if _outermost(saver.name) not in skip and saver.name in source.values:
@@ -84,7 +84,9 @@ class OptimizerSet:
             if id(parameter) not in named_ids:  # one that several models share keeps only its first name
                 named_ids.add(id(parameter))
                 parameters[name] = parameter
-        synced = {f"{component}/{name}" for component, model in self.models.items() for name in model.synced}
+        synced = {
+            f"{component}/{name}" for component, model in self.models.items() for name in model.ddp_synced_parameters
+        }
 
         def copies(name: str) -> Replication:
             """EQUAL if DDP keeps this parameter equal on all ranks, and OWN if each rank's copy may differ."""
@@ -98,7 +100,7 @@ class OptimizerSet:
 
             initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
             partitions = self.engines.partitions(optimizer)
-            weights = self.engines.weights
+            weights = self.engines.partitions_by_tensor_id
             if partitions is None:
                 state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
             else:
@@ -118,8 +120,8 @@ class OptimizerSet:
 
     def _master_weights(self) -> dict[str, torch.Tensor]:
         """Return the tensors that nested optimizers update, and that belong to neither a model nor an engine."""
-        # `engines.weights` has the engines' shards of parameters, by the ids of their tensors.
-        known = {id(parameter) for parameter in self.parameters.values()} | self.engines.weights.keys()
+        # `engines.partitions_by_tensor_id` has the engines' shards of parameters, by the ids of their tensors.
+        known = {id(parameter) for parameter in self.parameters.values()} | self.engines.partitions_by_tensor_id.keys()
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
             # Skip the outermost optimizer, and any inner one that has the very same groups.

@@ -128,7 +128,11 @@ class PartitionedOptimizerState(OptimizerState):
             # `encode` returns JSON with a name in the place of each tensor, and adds the tensors to `tensors`.
             values[key] = encode(dict(state), key, tensors)
             for name, tensor in tensors.items():
-                shards += shards_of(name, tensor, segment) if tensor.dim() else [Shard.whole(name, tensor.detach())]
+                shards += (
+                    shards_of(name, tensor, segment)
+                    if tensor.dim()
+                    else [Shard.from_whole_tensor(name, tensor.detach())]
+                )
 
     def _load_entry(self, loading: Loading, parameter: torch.Tensor, group: Mapping[str, Any]) -> Any:
         """Return the restored `optimizer.state[parameter]`, or None if it has none. `parameter` may be flat."""
@@ -137,12 +141,12 @@ class PartitionedOptimizerState(OptimizerState):
             return super()._load_entry(loading, parameter, group)
 
         source = loading.source  # reads the checkpoint
-        previous = loading.previous.get(parameter)  # the entry before the load, whose tensors are filled in place
+        previous = loading.previous_state.get(parameter)  # the entry before the load, whose tensors are filled in place
         # Leave out the parameters that have no saved state, or that must begin without it.
         segments = [
             segment
             for segment in partition.segments
-            if source.values.get(self._key(segment)) and self._name(segment.parameter) not in loading.skip
+            if source.values.get(self._key(segment)) and self._name(segment.parameter) not in loading.skipped_parameters
         ]
         if not segments or not parameter.numel():
             return None
@@ -161,7 +165,7 @@ class PartitionedOptimizerState(OptimizerState):
     def _saved_name(self, loading: Loading, segment: Segment) -> str:
         """Return the name of the saved master weight, or else of the parameter. It guides the choice of a device."""
         name = self._name(segment.parameter)
-        return f"master/{name}" if loading.source.has(f"master/{name}") else name
+        return f"master/{name}" if loading.source.has_tensor(f"master/{name}") else name
 
     def _assemble_entry(
         self, allocator: StateAllocator, flat: torch.Tensor, segments: list[Segment], previous: Any
@@ -187,7 +191,7 @@ class PartitionedOptimizerState(OptimizerState):
             target = live_tensors.get(name)
             if _is_scalar_state(name, source.shape(name), template):  # it is the same for all segments
                 target = allocator.allocate(name) if target is None else target
-                fill_converted(source, Shard.whole(name, target))
+                fill_converted(source, Shard.from_whole_tensor(name, target))
                 return target
 
             if target is None:
@@ -206,7 +210,11 @@ class PartitionedOptimizerState(OptimizerState):
         """Return zeros in the shape of the partition, to be filled with the element-wise state `name`."""
         source = allocator.source
         dtype = source.dtype(name)
-        if self._masters and dtype.is_floating_point and not source.has(f"master/{self._name(template.parameter)}"):
+        if (
+            self._masters
+            and dtype.is_floating_point
+            and not source.has_tensor(f"master/{self._name(template.parameter)}")
+        ):
             dtype = flat.dtype  # saved without master weights, perhaps in half precision
         device = placement.find_device(source, name, allocator.parameter)
         return torch.zeros_like(flat.detach(), dtype=dtype, device=device)
@@ -225,7 +233,7 @@ class PartitionedOptimizerState(OptimizerState):
 
         values |= {key: encoded, f"layout/{key}": self._layout(partition)}
         values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)  # only a placeholder for each
-        shards += [Shard.whole(name, tensor.detach()) for name, tensor in tensors.items()]
+        shards += [Shard.from_whole_tensor(name, tensor.detach()) for name, tensor in tensors.items()]
         return True
 
     def _unsplit_state_key(self, partition: Partition) -> str:

@@ -34,7 +34,7 @@ class RestoreResult:
     seconds: float = 0.0
     tier: str = "disk"
     """The source: disk, memory or peer. Only disk has a path."""
-    own: bool = True
+    has_own_checkpoint: bool = True
     """False if the job has no checkpoint of its own yet: it starts from another run's, or only has a snapshot."""
 
 
@@ -46,7 +46,7 @@ class SaveResult:
     step: int
     bytes: int
     seconds: float
-    pruned: list[int] = field(default_factory=list)
+    pruned_steps: list[int] = field(default_factory=list)
     """Steps of older checkpoints that were then deleted; known on rank 0 only."""
 
 

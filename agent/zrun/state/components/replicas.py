@@ -118,7 +118,9 @@ class Replicas:
 
         That is done in calls 1, 2, 4, 8 and so on. In between, they are stored for each rank, which is always safe.
         """
-        return self._compare_calls.bit_count() == 1 and any(len(groups) > 1 for groups in self._comparison.groups)
+        return self._compare_calls.bit_count() == 1 and any(
+            len(groups) > 1 for groups in self._comparison.holders_by_content
+        )
 
     def _compare_fully(self, shards: Sequence[Shard], sums: dict[int, str], earlier_failure: str | None) -> None:
         described, failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
@@ -132,10 +134,10 @@ class Replicas:
             return [sums]
 
         (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
-        self._own_groups = _replica_groups(shards, self._comparison.equal)
+        self._own_groups = _replica_groups(shards, self._comparison.equal_ranks)
 
     def _raise_everywhere(self, problem: str | None) -> None:
-        if failed := self.consensus.problems(problem):
+        if failed := self.consensus.gather_errors(problem):
             raise CheckpointError(
                 "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()), failed_ranks=failed
             )

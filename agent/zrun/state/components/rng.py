@@ -85,4 +85,4 @@ class RngState:
             seed_step(self._seed, self.rank, source.manifest.step + 1)
             saved_by = f"the RNG states belong to the {source.manifest.world_size} ranks that saved them"
             return [f"{saved_by}: each rank is reseeded from (seed, rank, step)"]
-        return apply(decode(saved, source.whole))
+        return apply(decode(saved, source.read_whole_tensor))

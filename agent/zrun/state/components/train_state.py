@@ -248,7 +248,7 @@ class TrainState:
             flatten_into(name, _state_of(stateful), shards, values)
             values[f"kind/{name}"] = _kind(stateful)
         for component, model in self._indexes.items():
-            for name, module in model.extra.items():
+            for name, module in model.extra_state_modules.items():
                 key = f"{component}/{name}._extra_state"
                 flatten_into(key, module.get_extra_state(), shards, values)
         for ddp in self._ddp:
@@ -352,9 +352,9 @@ class TrainState:
         adapters = self._engines.adapters.values()
         return bool(adapters) and any(adapter.accumulating() for adapter in adapters)
 
-    def obstacles(self) -> list[str]:
+    def inexact_resume_reasons(self) -> list[str]:
         """Return the reasons, known before the first step, why a resume cannot be exact."""
-        warnings = [text for ddp in self._ddp for text in ddp.obstacles()]
+        warnings = [text for ddp in self._ddp for text in ddp.inexact_resume_reasons()]
         warnings += [
             f"{name}: its state_dict() omits state, which will not be saved; call persistent(True) on it first"
             for name, value in self.stateful.items()
@@ -367,7 +367,7 @@ class TrainState:
         ]
         return warnings
 
-    def indexes(self) -> Mapping[str, ModuleIndex]:
+    def module_indexes(self) -> Mapping[str, ModuleIndex]:
         """Return the contents of each model, as of the last `flatten`."""
         return self._indexes
 
@@ -393,9 +393,9 @@ class TrainState:
                     shapes[key] = [dtype, *map(int, shape)]
         return shapes
 
-    def misfits(self) -> list[str]:
+    def unrestorable_changes(self) -> list[str]:
         """Return why a restarted script could not load the state of the last `flatten`, if it sets up as before."""
-        return self._initial.misfits(self._indexes)
+        return self._initial.unrestorable_changes(self._indexes)
 
     def layout(self) -> Layout:
         """Return the structure that a compatible checkpoint must have."""
@@ -486,7 +486,7 @@ def _make_tensor_reader(name: str, stateful: Any, source: CheckpointReader) -> C
 
     def read(key: str) -> torch.Tensor:
         if hasattr(type(stateful), "zrun_copies_later") and stateful.zrun_copies_later(key):
-            return placement.stage(source, key, templates.get(key))
+            return placement.read_for_later_copy(source, key, templates.get(key))
         return placement.read(source, key, templates.get(key))
 
     return read

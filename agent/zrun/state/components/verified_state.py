@@ -28,8 +28,8 @@ class CapturedState:
     shards: list[Shard]
     values: dict[str, Any]
     progress: Progress
-    replicas: Comparison
-    frozen: frozenset[str]
+    replica_comparison: Comparison
+    frozen_names: frozenset[str]
     """The names of the parameters that require no gradient."""
 
 
@@ -38,7 +38,7 @@ class HostCopy:
     """Copies of a capture's shards, by index, that stay unchanged while a checkpoint is written from them."""
 
     tensors: Mapping[int, torch.Tensor]
-    digests: Callable[[], Mapping[int, str]]
+    wait_for_digests: Callable[[], Mapping[int, str]]
     """Waits for the digests of the copies. The result is empty if they could not be computed."""
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from zrun.state.data.object_access import items_of, members_of
-from zrun.state.data.walker import Found, Walker, is_generator
+from zrun.state.data.walker import Found, Walker, is_random_generator
 from zrun.watch.objects.digests import is_array
 
 Seeder = Callable[[int], object]
@@ -37,7 +37,7 @@ class _GeneratorSearch(Walker):
         # The walk takes (path, value) pairs, and needs unique paths. The index alone would repeat in a second call, so
         # it is prefixed with the number of values met so far.
         for entry in self.walk((f"{len(self.paths)}/{index}", root) for index, root in enumerate(roots)):
-            if is_generator(entry.value) and id(entry.value) not in self.paths:
+            if is_random_generator(entry.value) and id(entry.value) not in self.paths:
                 self.pass_over(entry.value)  # marks the generator as met
                 generators.append(entry)
         return generators
@@ -68,10 +68,13 @@ def find_generators(*roots: Any, excluded: Any = None) -> list[Any]:
     generators = search.generators(roots)
 
     # Of a ConcatDataset with 200 parts, the search has seen only 50. If these have generators, the others probably do
-    # too. So look at the containers on the way to each generator (its `holders`), pick those that the search has `cut`
+    # too. So look at the containers on the way to each generator (its `holders`), pick those that the search has `partly_examined_values`
     # short, and search their items again with the higher limit.
     long_containers = {
-        holder.path: holder.value for entry in generators for holder in entry.holders() if holder.path in search.cut
+        holder.path: holder.value
+        for entry in generators
+        for holder in entry.holders()
+        if holder.path in search.partly_examined_values
     }
     more_roots = [item for container in long_containers.values() for _, item in items_of(container, search.max_entered)]
     return [entry.value for entry in generators + search.generators(more_roots)]

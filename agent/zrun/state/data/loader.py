@@ -39,7 +39,7 @@ from zrun.state.data.sampler_progress import SamplerProgress
 from zrun.state.data.sampler_state import SamplerState
 from zrun.state.data.sampling import SeededDataset, as_is
 from zrun.state.data.sharded import ShardedDataset
-from zrun.state.data.shares import Share, cut
+from zrun.state.data.shares import Share, split_global_batch
 from zrun.state.data.streams import DistributedStream, StreamConfig
 
 _RESERVED_OPTIONS: Final = frozenset({"batch_size", "batch_sampler"})
@@ -139,7 +139,7 @@ class Loader:
         if self._seed is None:
             self._seed = seed
         self._cached_index = None
-        self._sampler_progress.planned = {}
+        self._sampler_progress.planned_indices = {}
         if self._sampler is not None:
             self._sampler_progress.state = SamplerState(self._sampler, self.dataset)
         # Build the index now: that also creates the sampler's `materialized_order`, into which a restore may load.
@@ -198,19 +198,21 @@ class Loader:
         1. Its batch sampler, `plans`, calls `plan` for each batch. With prefetching, that is ahead of the training.
         2. A plan has a list of *keys* for each micro-batch. A sample's key is (epoch, index, number for its seed).
         3. SeededDataset seeds and loads the sample of each key, and collates each micro-batch.
-        4. When DataLoader yields the result, `plans.arrived()` returns the plan that belongs to it.
+        4. When DataLoader yields the result, `plans.pop_oldest()` returns the plan that belongs to it.
         """
         self._plans = plans = Plans(self.plan, self._ordinal_done)
         dataset: Any = SeededDataset(self.dataset, self.seed, self._collate)
         batches: DataLoader[Any] = DataLoader(dataset, batch_sampler=plans, **options)
         for micro_batches in batches:
-            plan = plans.arrived()
+            plan = plans.pop_oldest()
             self._ordinal_done = plan.batch_id.ordinal
             if self._sampler is not None:
                 # The batches up to this one are consumed, so a save no longer needs their indices.
                 progress = self._sampler_progress
-                progress.planned = {
-                    ordinal: indices for ordinal, indices in progress.planned.items() if ordinal > self._ordinal_done
+                progress.planned_indices = {
+                    ordinal: indices
+                    for ordinal, indices in progress.planned_indices.items()
+                    if ordinal > self._ordinal_done
                 }
                 self.digest = crc32(str(plan.batch_id).encode(), self.digest)
             share = self._share(plan.batch_id, micro_batches, plan.cut.weights, plan.cut.samples, plan.skipped)
@@ -226,7 +228,7 @@ class Loader:
             place=rank_and_world,
             max_epochs=self._epochs,
             quarantined=self._quarantined,
-            name=self._batch_index().named,
+            name=self._batch_index().make_batch_id,
             collate=self._collate,
         )
         stream = DistributedStream(self.dataset, config, self._ordinal_done, self._ended_epochs)
@@ -266,17 +268,17 @@ class Loader:
             if self._epochs is not None and span.epoch >= self._epochs:
                 return None
             # A sampler may give other indices each time, so it is asked only once for each batch.
-            indices = self._sampler_progress.planned.get(ordinal) or batches.indices_in(span)
+            indices = self._sampler_progress.planned_indices.get(ordinal) or batches.indices_in(span)
             if self._sampler is not None:
-                self._sampler_progress.planned[ordinal] = indices
-            batch_id = batches.named(span.epoch, ordinal, indices)
+                self._sampler_progress.planned_indices[ordinal] = indices
+            batch_id = batches.make_batch_id(span.epoch, ordinal, indices)
             if not (self._quarantined and batch_id.is_in(self._quarantined)):
                 break
             skipped.append(batch_id)
 
-        # `cut` gives this rank's micro-batches, as (start, stop) ranges of the global batch. With 8 samples, 2 ranks
+        # `split_global_batch` gives this rank's micro-batches, as (start, stop) ranges of the global batch. With 8 samples, 2 ranks
         # and a micro-batch of 2, rank 1 gets (4, 6) and (6, 8).
-        rank_cut = cut(len(indices), *self._rank_and_world, self.micro_batch)
+        rank_cut = split_global_batch(len(indices), *self._rank_and_world, self.micro_batch)
         # A sample's augmentation is normally seeded by its index. But a sampler may repeat an index within an epoch,
         # and each repeat needs another seed, so there the position in the epoch is used.
         seed_numbers = range(span.start, span.start + span.size) if self._kind == "sampler" else indices
@@ -291,7 +293,7 @@ class Loader:
         """
         if self._kind == "stream":
             return self._upcoming_of_stream()
-        plan = self.plan(self._ordinal_done) if self._plans is None else self._plans.upcoming()
+        plan = self.plan(self._ordinal_done) if self._plans is None else self._plans.peek_next()
         return plan.batch_id if plan is not None else None
 
     def _upcoming_of_stream(self) -> BatchId | None:
@@ -427,7 +429,9 @@ class Loader:
 
     def remarks(self) -> list[str]:
         """Return warnings about the cost of the sampler."""
-        return samplers.remarks(self._sampler, self._batch_index().facts.samples) if self._kind == "sampler" else []
+        return (
+            samplers.cost_warnings(self._sampler, self._batch_index().facts.samples) if self._kind == "sampler" else []
+        )
 
     def fingerprint(self) -> str:
         """Identify the data by the dataset's `fingerprint()`, or else by its class and length."""

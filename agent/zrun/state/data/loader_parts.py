@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, IterableDataset
 _MAX_WRAPPERS: Final = 4
 
 
-def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
+def wrapper_chain_of(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
     """Return the wrappers around a loader, outermost first, and then the loader. Empty unless there is exactly one.
 
     A wrapper is an iterable that holds the loader as an attribute, such as Fabric's or a prefetcher.
@@ -23,7 +23,7 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
         for member in getattr(loader, "__dict__", {}).values()
         if not isinstance(member, IterableDataset)
     }
-    chains = [inner for member in held.values() if (inner := layers(member, depth - 1))]
+    chains = [inner for member in held.values() if (inner := wrapper_chain_of(member, depth - 1))]
     has_one_loader = len({id(chain[-1]) for chain in chains}) == 1
     # The wrapper may hold both an inner wrapper and the loader itself. Only the longest chain has all the layers.
     return [loader, *max(chains, key=len)] if has_one_loader else []
@@ -31,7 +31,7 @@ def layers(loader: Any, depth: int = _MAX_WRAPPERS) -> list[Any]:
 
 def unwrap(loader: Any) -> Any:
     """The DataLoader inside any wrappers, and inside one that Accelerate has prepared."""
-    inner = layers(loader)[-1]
+    inner = wrapper_chain_of(loader)[-1]
     return vars(inner).get("base_dataloader", inner)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.state.data.generators import find_seeders
-from zrun.state.data.loader_parts import layers, length_of, sampler_attribute, unwrap
+from zrun.state.data.loader_parts import length_of, sampler_attribute, unwrap, wrapper_chain_of
 from zrun.state.data.sampler_swap import sampling_with
 from zrun.state.data.seeding import GlobalSeeds, PrivateRng, SeededRequest, seed_sample
 from zrun.watch.objects.digests import sampled_digest
@@ -98,7 +98,7 @@ class IndexedPass:
         self._training_thread = threading.get_ident()
 
         # These matter only with a wrapper.
-        self._wrapper_name = type(loader).__name__ if len(layers(loader)) > 1 else ""
+        self._wrapper_name = type(loader).__name__ if len(wrapper_chain_of(loader)) > 1 else ""
         """The class name of the wrapper around the DataLoader, or "" if there is none."""
         self._undelivered: deque[int] = deque()
         """The positions of the batches that the DataLoader has begun to read, and the wrapper has yet to receive."""

@@ -52,10 +52,10 @@ class Plans:
             self._in_flight.append(plan)
             yield plan.keys
 
-    def upcoming(self) -> BatchPlan | None:
+    def peek_next(self) -> BatchPlan | None:
         return self._in_flight[0] if self._in_flight else self._next_plan()
 
-    def arrived(self) -> BatchPlan:
+    def pop_oldest(self) -> BatchPlan:
         return self._in_flight.popleft()
 
 

@@ -16,7 +16,7 @@ class SamplerProgress:
     def __init__(self) -> None:
         self.state: SamplerState | None = None
         """None until the Loader is attached to a rank."""
-        self.planned: dict[int, list[int]] = {}
+        self.planned_indices: dict[int, list[int]] = {}
         """The indices of the batches that are not yet consumed, by the batch's number."""
         self.materialized_order: samplers.MaterializedOrder | None = None
         """The epoch's whole order, if the sampler can only be iterated."""
@@ -26,12 +26,12 @@ class SamplerProgress:
         return {
             "sampler": self.state.state_dict(),
             "drawn": self.materialized_order.state_dict() if self.materialized_order is not None else None,
-            "planned": dict(self.planned),
+            "planned": dict(self.planned_indices),
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         assert self.state is not None
         self.state.load_state_dict(saved["sampler"])
-        self.planned = saved["planned"]
+        self.planned_indices = saved["planned"]
         if self.materialized_order is not None and saved["drawn"] is not None:
             self.materialized_order.load_state_dict(saved["drawn"])

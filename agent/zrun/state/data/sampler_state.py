@@ -158,7 +158,7 @@ class SamplerState:
         if "own" in state and self._uses_state_dict:
             self._sampler.load_state_dict(state["own"])
         for name, value in state.get("changed", {}).items():
-            set_attribute(self._sampler, name, updated(attributes_of(self._sampler).get(name), value))
+            set_attribute(self._sampler, name, overwrite_or_replace(attributes_of(self._sampler).get(name), value))
         for name, inner in self._inner.items():
             inner.load_state_dict(state.get("inner", {}).get(name, {}))
 
@@ -169,7 +169,7 @@ def _leads_to_sampler(name: str, value: Any) -> bool:
     return wraps_sampler or name.endswith("sampler")
 
 
-def updated(current: Any, saved: Any) -> Any:
+def overwrite_or_replace(current: Any, saved: Any) -> Any:
     """Return `current`, overwritten in place with `saved`, or `saved` itself if that is not possible.
 
     The script may hold another reference to the value, for example to change a sampler's weights.

@@ -40,7 +40,7 @@ def epochs_of(sampler: Any, samples: int, seed: int) -> "SeekableOrder | Materia
     return SeekableOrder(sampler, samples, seed) if _is_seekable(sampler) else MaterializedOrder(sampler, samples, seed)
 
 
-def remarks(sampler: Any, size: int) -> list[str]:
+def cost_warnings(sampler: Any, size: int) -> list[str]:
     """Return a warning if the sampler's order is expensive to store."""
     if _is_seekable(sampler) or size < LARGE:
         return []

@@ -66,7 +66,7 @@ class SeededDataset:
         indices = [index for _, index, _ in keys]
         samples: Iterator[Any]
         if isinstance(self._dataset, ShardedDataset):
-            samples = self._dataset.runs(indices)  # reads consecutive samples of a shard in one call
+            samples = self._dataset.read_samples(indices)  # reads consecutive samples of a shard in one call
         else:
             samples = map(self._dataset.__getitem__, indices)
 

@@ -25,7 +25,7 @@ class ShardedDataset:
     def __len__(self) -> int:
         return self._first[-1]
 
-    def runs(self, indices: list[int]) -> Iterator[Any]:
+    def read_samples(self, indices: list[int]) -> Iterator[Any]:
         """Yield the samples in order, with one `read` for each run of consecutive indices in a shard."""
         start = 0
         while start < len(indices):

@@ -49,7 +49,7 @@ def share_of(size: int, rank: int, world_size: int) -> tuple[int, int]:
     return start, start + base + (rank < remainder)
 
 
-def cut(size: int, rank: int, world_size: int, micro_batch: int | None) -> Cut:
+def split_global_batch(size: int, rank: int, world_size: int, micro_batch: int | None) -> Cut:
     """One rank's share of a batch of `size`, in micro-batches of at most `micro_batch` samples (None: just one)."""
     start, stop = share_of(size, rank, world_size)
     # `-(-a // b)` rounds up. The largest share sets the number of micro-batches for all ranks.

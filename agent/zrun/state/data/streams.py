@@ -18,7 +18,7 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.state.data.seeding import sample_seed, seed_sample
-from zrun.state.data.shares import cut
+from zrun.state.data.shares import split_global_batch
 from zrun.watch.objects.digests import sampled_digest
 
 Ended = list[list[int]]
@@ -110,7 +110,7 @@ class DistributedStream(IterableDataset[StreamShare]):
     def _share(self, batch_id: BatchId, skipped: list[BatchId], samples: list[Any], ended: Ended) -> StreamShare:
         config = self._config
         # This rank's part of the batch, as a range of samples and a loss weight for each micro-batch.
-        share = cut(len(samples), *config.place, config.micro_batch)
+        share = split_global_batch(len(samples), *config.place, config.micro_batch)
         digest = 0
         with suppress(Exception):  # a sample that cannot be inspected is not compared
             digest = sampled_digest(samples[-1], sampled_digest(samples[0]))

@@ -94,13 +94,13 @@ class Walker:
         """The paths of the values that were entered, by their id."""
         self.aliases: dict[str, str] = {}
         """For each further path to such a value, the first."""
-        self.cut: dict[str, Any] = {}
+        self.partly_examined_values: dict[str, Any] = {}
         """The values that were examined only in part, by path."""
-        self.opaque: dict[str, Any] = {}
+        self.opaque_objects: dict[str, Any] = {}
         """The objects that keep their state in native code, by path."""
         self.is_complete = True
         """False if the walk has reached `max_entered` or `max_depth`."""
-        self.cost = 0
+        self.fingerprint_count = 0
         """The number of values that were fingerprinted."""
         self._alive: list[Any] = []
         """Keeps the ids in `paths` from being reused."""
@@ -116,7 +116,7 @@ class Walker:
 
             if id(entry.value) in self.paths:
                 self.aliases[entry.path] = self.paths[id(entry.value)]
-            elif may_hold(entry.value):
+            elif is_walkable(entry.value):
                 waiting.extend(self._enter(entry))
 
     def pass_over(self, value: Any) -> None:
@@ -127,7 +127,7 @@ class Walker:
     def _enter(self, entry: Found) -> list[Found]:
         """Mark the value as entered, and return the items and attributes in it that the walk will visit."""
         if len(self.paths) >= self.max_entered or entry.depth >= self.max_depth:
-            self.cut[entry.path] = entry.value
+            self.partly_examined_values[entry.path] = entry.value
             self.is_complete = False
             return []
 
@@ -147,7 +147,7 @@ class Walker:
         # Note a container of which only a sample is followed. A subclass may also return a Module's children as its
         # items, but a Module need not have a length.
         if not isinstance(entry.value, torch.nn.Module) and len(items) < len(entry.value):
-            self.cut[entry.path] = entry.value
+            self.partly_examined_values[entry.path] = entry.value
 
         inside = []
         depth = entry.depth + 1
@@ -193,7 +193,7 @@ class Walker:
             return None
         members = members_of(entry.value)
         if members is None:
-            self.opaque[entry.path] = entry.value
+            self.opaque_objects[entry.path] = entry.value
         return members
 
     def budget_inside(self, _entry: Found) -> int:
@@ -213,7 +213,7 @@ class Walker:
 
     def fingerprint(self, value: Any, budget: int | None = None, nesting: int = _MAX_NESTING) -> Any:
         """Return something that compares equal, within this process, as long as `value` has not changed."""
-        self.cost += 1
+        self.fingerprint_count += 1
         budget = self.budget if budget is None else budget
 
         try:
@@ -256,7 +256,7 @@ class Walker:
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         """Fingerprint a value that is no scalar, container, tensor or array."""
-        if is_generator(value):
+        if is_random_generator(value):
             return _of_generator(value)
         if isinstance(value, FUNCTIONS):
             return getattr(value, "__code__", None) or value.__name__
@@ -268,7 +268,7 @@ class Walker:
         return id(value)
 
 
-def may_hold(value: Any) -> bool:
+def is_walkable(value: Any) -> bool:
     """Whether the walk would try to enter this value."""
     return type(value) not in SCALARS and not isinstance(value, _LEAVES) and type(value).__module__ != "numpy"
 
@@ -277,7 +277,7 @@ def _can_examine(value: Any) -> bool:
     """Whether the value's class and size can be read without an error. For a dead weak proxy, `isinstance` raises."""
     try:
         # These calls are made only to see whether they raise.
-        if type(value) not in SCALARS and not is_generator(value):
+        if type(value) not in SCALARS and not is_random_generator(value):
             len(value if isinstance(value, CONTAINERS) else dict_of(value))
     except Exception as error:
         if is_for_script(error):
@@ -293,7 +293,7 @@ def _label(key: Any, position: int) -> str:
     return str(key) if is_stable else f"#{position}"
 
 
-def is_generator(value: Any) -> bool:
+def is_random_generator(value: Any) -> bool:
     """Whether it is a random generator of Python, torch or NumPy. NumPy is not imported."""
     if isinstance(value, (random.Random, torch.Generator)):
         return True

@@ -90,7 +90,7 @@ def _in_global_variables() -> list[tuple[str, Any]]:
     for module_name, module in sorted(sys.modules.items()):
         variables = vars(module) if type(module) is ModuleType else {}
         file = variables.get("__file__")
-        if isinstance(file, str) and user_code.has(file):
+        if isinstance(file, str) and user_code.is_user_file(file):
             candidates += [
                 (f"{module_name}.{name}", value) for name, value in variables.items() if issubclass(type(value), kinds)
             ]

@@ -38,7 +38,7 @@ class Incomplete(NamedTuple):
     name: str
     """Its name in messages: a checkpoint's path, or a phrase such as `the snapshot of step 40`."""
     manifest: Manifest
-    sources: str
+    searched_sources_text: str
     """A clause for messages, which says where zrun has looked for the omitted weights."""
 
 
@@ -54,7 +54,7 @@ def check_frozen(
     would invalidate this newer save.
     """
     # Each rank contributes a text with its first few names, or "". All ranks then report the first nonempty text.
-    texts = consensus.distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
+    texts = consensus.gather_distinct(format_list([name.removeprefix("model/") for name in sorted(set(lacking))], 3))
     names = next((text for text, _rank in texts if text), None)
     if names is None:
         return
@@ -67,7 +67,7 @@ def check_frozen(
         warn(f"{saved.name.rpartition('/')[2]}: {text} (allowed)")
         return
     raise FrozenMissingError(
-        f"{saved.name} does not fit this job: {text}. It has only their checksums, and {saved.sources}",
+        f"{saved.name} does not fit this job: {text}. It has only their checksums, and {saved.searched_sources_text}",
         hint="give the script the same base model and seed as before, "
         f"or keep the new weights with --allow-changed {_FROZEN}",
         code=ErrorCode.CHECKPOINT_MISMATCH,
@@ -87,7 +87,7 @@ def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Call
 
 def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
     """Return the training progress stored in a checkpoint."""
-    saved = decode(source.values["progress"], source.whole)
+    saved = decode(source.values["progress"], source.read_whole_tensor)
     return Progress(
         step=manifest.step,
         cursor=manifest.cursor,

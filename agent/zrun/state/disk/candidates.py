@@ -94,9 +94,9 @@ def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[C
             continue
 
         transient_errno = 0
-        if checkpoint.trouble:  # the OSError of a failed read
-            transient_errno = read_errors.transient_errno(checkpoint.trouble)
-        elif checkpoint.missing:  # a file was not found, which may be a stale answer of a network file system
+        if checkpoint.read_error:  # the OSError of a failed read
+            transient_errno = read_errors.transient_errno(checkpoint.read_error)
+        elif checkpoint.has_missing_file:  # a file was not found, which may be a stale answer of a network file system
             transient_errno = errno.ENOENT
         candidates.append(
             CheckpointFolder(str(checkpoint.path), checkpoint.state, checkpoint.reason, job, transient_errno)

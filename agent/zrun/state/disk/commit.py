@@ -20,7 +20,7 @@ from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
 from zrun.core.storage import moves, reads
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_prefix, scan
+from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_in_place_name, scan
 from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 from zrun.formats.checkpoint.pruning import set_aside
@@ -34,7 +34,7 @@ _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 
 
-discard: Final = pruning.drop
+discard: Final = pruning.discard_save
 
 
 @cache
@@ -85,7 +85,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
         the file system cannot swap     move the old one to `replaced`, rename the new one, and discard the old one
     """
     # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint was written in place.
-    if isinstance(unfinished, ObjectPath) or parse_prefix(unfinished.name):
+    if isinstance(unfinished, ObjectPath) or parse_in_place_name(unfinished.name):
         return object_commit.publish(unfinished, manifest, warn)
 
     directory = unfinished.parent
@@ -144,7 +144,7 @@ def recover_replaced(directory: StoragePath) -> None:
             entry.rename(directory / entry.name)
 
 
-def sweep(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
+def delete_leftovers(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
     """Delete the trash and the unfinished saves of earlier attempts. Return their names. Raises OSError."""
     swept: list[str] = []
     for entry, _, writer_attempt in list_unfinished(directory):
@@ -168,12 +168,12 @@ def prune(
     Step `resumed_from` is retained even if the claim file that protects it has been removed.
     """
     reached("prune")
-    # Each fate says whether one checkpoint, `found`, is kept, and why.
+    # Each fate says whether one checkpoint, `checkpoint_info`, is kept, and why.
     fates = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
     for fate in fates:
         if fate.has_added_files:
-            warn(f"{fate.found.path} is not deleted, because {fate.reason}")
+            warn(f"{fate.checkpoint_info.path} is not deleted, because {fate.reason}")
     return [
-        fate.found.step
-        for fate in pruning.delete(directory, [fate for fate in fates if fate.found.step != resumed_from])
+        fate.checkpoint_info.step
+        for fate in pruning.delete(directory, [fate for fate in fates if fate.checkpoint_info.step != resumed_from])
     ]

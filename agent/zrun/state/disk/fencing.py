@@ -15,7 +15,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
-from zrun.core.storage.path import StoragePath, within
+from zrun.core.storage.path import StoragePath, path_relative_to
 from zrun.formats.checkpoint.directory import CONTROL, claim_file, claimed_by, scan
 from zrun.state.disk.write_errors import describe_free_space, is_full
 
@@ -92,7 +92,7 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
             raise
         late = True
 
-    device = reads.retry(partial(store.identity, directory))
+    device = reads.retry(partial(store.file_system_id, directory))
     return replace(token, device=device, unguarded=not guarded, late=late)
 
 
@@ -127,7 +127,7 @@ def renew(directory: StoragePath, token: FencingToken) -> bool:
     """
     path = claim_file(directory, token.attempt)
     store = get_storage(directory)
-    if not store.exists(path) and store.identity(directory) != token.device:
+    if not store.exists(path) and store.file_system_id(directory) != token.device:
         raise CheckpointError(
             f"cannot write, the file system is gone: {directory} is now on a different one "
             f"({describe_free_space(directory)})",
@@ -181,7 +181,7 @@ def archive(directory: StoragePath, job: str, entries: list[StoragePath]) -> Sto
     """Move other runs' checkpoints and claims intact to `.zrun/before-JOB.*`, and return that path. Raises OSError."""
     target = directory / CONTROL / f"before-{job}.{secrets.token_hex(3)}"
     for entry in entries:
-        get_storage(directory).move(entry, target / within(entry, directory))
+        get_storage(directory).move(entry, target / path_relative_to(entry, directory))
     return target
 
 

@@ -133,9 +133,11 @@ class FrozenTensors:
         except CheckpointError:  # on every rank
             return
 
-        # `replicas.writes` has the indices of the shards that this rank owns, and `equal` the holders of each shard.
-        owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.writes}
-        self._replicated = {shard.key for shard, equal in zip(shards, replicas.equal, strict=True) if len(equal) > 1}
+        # `replicas.shards_to_write` has the indices of the shards that this rank owns, and `equal` the holders of each shard.
+        owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.shards_to_write}
+        self._replicated = {
+            shard.key for shard, equal in zip(shards, replicas.equal_ranks, strict=True) if len(equal) > 1
+        }
 
         untouched_by_restore = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
         as_set_up = [shard for shard in shards if shard.key in untouched_by_restore]
@@ -151,14 +153,14 @@ class FrozenTensors:
 
     def _expected_savings(self, owned: Collection[FrozenShard]) -> int:
         """Return how many bytes all ranks together can omit. Collective."""
-        owned_bytes = sum(self._consensus.numbers(sum(shard.bytes for shard in owned)))
-        unstored_bytes = sum(self._consensus.numbers(self._storage.unstored_bytes()))
+        owned_bytes = sum(self._consensus.gather_integers(sum(shard.bytes for shard in owned)))
+        unstored_bytes = sum(self._consensus.gather_integers(self._storage.unstored_bytes()))
         # If the store has no room, what it lacks must go into each checkpoint.
         return owned_bytes if self._storage.check_room(unstored_bytes) else owned_bytes - unstored_bytes
 
     # Checkpoints
 
-    def omitted(self, state: CapturedState, stop_by: float | None) -> dict[int, str]:
+    def omitted_content_ids(self, state: CapturedState, stop_by: float | None) -> dict[int, str]:
         """Return the content ids of the shards that this rank need not write, by index. Collective.
 
         The checkpoint holds these ids instead of the data. A load keeps the value that the script has built if that has
@@ -167,7 +169,7 @@ class FrozenTensors:
         `stop_by` is given for a stop's save: the Unix time until which the store may be completed after it.
         """
         must_save = self._keys_to_save(stop_by)
-        assigned_to_rank = {index: state.shards[index] for index in state.replicas.writes}
+        assigned_to_rank = {index: state.shards[index] for index in state.replica_comparison.shards_to_write}
         omittable = {
             index: shard
             for index, shard in assigned_to_rank.items()
@@ -185,20 +187,20 @@ class FrozenTensors:
         # `uncompared` shards begin like a tensor in the files, but the rest is still unchecked. `unstored` ones are in
         # neither the files nor the store. The comparison's thread may move a key from the first set to the second, so
         # reading them in this order misses none.
-        uncompared = set(self._comparison.uncompared)
-        unstored = self._storage.unstored()
+        uncompared = set(self._comparison.uncompared_keys)
+        unstored = self._storage.unstored_keys()
 
         # Both kinds must normally be saved. Only a stop, which is short of time, counts on getting some of them later.
         expected_later = set() if stop_by is None else self._expected_later(uncompared, unstored)
         unrecoverable = (uncompared | unstored) - expected_later
-        must_save = self._add_keys_of_other_owners(unrecoverable | self._storage.changed())
+        must_save = self._add_keys_of_other_owners(unrecoverable | self._storage.changed_keys())
         if expected_later and writer is not None:
             self._stop_by = stop_by
         return must_save
 
     def _add_keys_of_other_owners(self, must_save: set[str]) -> set[str]:
         """Pool the ranks' keys. Only its owner knows that a shard must be saved, but another holder may write it."""
-        lists_of_ranks = self._consensus.distinct(sorted(must_save & self._replicated))
+        lists_of_ranks = self._consensus.gather_distinct(sorted(must_save & self._replicated))
         return must_save | {key for keys, _rank in lists_of_ranks for key in keys}
 
     def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
@@ -228,7 +230,7 @@ class FrozenTensors:
 
         self._omittable_in_memory = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
-            must_save = self._add_keys_of_other_owners(self._comparison.shards.keys() - self._comparison.read_back)
+            must_save = self._add_keys_of_other_owners(self._comparison.shards.keys() - self._comparison.keys_in_files)
             self._omittable_in_memory = self._initial_shards.keys() - must_save
         return True
 
@@ -248,7 +250,7 @@ class FrozenTensors:
         They are the frozen tensors' names, the content ids found in the files, and the files' sizes and mtimes.
         """
         in_files = self._comparison.ids_in_files()
-        return {"names": self._names, "found": in_files, "files": self._comparison.stamps}
+        return {"names": self._names, "found": in_files, "files": self._comparison.file_sizes_and_mtimes}
 
     # A stop before the comparison or the store is complete
     #
@@ -259,7 +261,7 @@ class FrozenTensors:
         """Return the shards that a stop's checkpoint omits, because a resume is likely to have them in any case."""
         probably_in_files = uncompared - unstored
         writer = self._storage.writer
-        if writer is None or writer.failed:
+        if writer is None or writer.failure_reason:
             return probably_in_files
         # The store may still get these before the exit. If it does not, the restarted script may build the same values.
         return probably_in_files | (unstored & self._may_be_rebuilt)
@@ -277,7 +279,7 @@ class FrozenTensors:
             if size := self._storage.unstored_bytes():
                 self._warn(
                     f"{format_size(size)} of frozen weights could not be stored "
-                    f"{f'({writer.failed})' if writer.failed else 'in time'}, so the checkpoint has only their "
+                    f"{f'({writer.failure_reason})' if writer.failure_reason else 'in time'}, so the checkpoint has only their "
                     "checksums. The resume checks that the script builds the same ones"
                 )
         self._stop_by = None
@@ -306,7 +308,7 @@ def frozen_bytes(train_state: TrainState) -> int:
     """Return the size of the whole parameters that are frozen, or 0 if they are the smaller part of the models."""
     trained = 0
     frozen = 0
-    for model in train_state.indexes().values():
+    for model in train_state.module_indexes().values():
         for tensor in (*model.parameters.values(), *model.buffers.values()):
             if not torch.nn.parameter.is_lazy(tensor):
                 shape, dtype = model.describe(tensor)

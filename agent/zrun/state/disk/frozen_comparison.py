@@ -15,7 +15,7 @@ from zrun.watch.objects.shards import Shard
 
 
 class FileComparison:
-    """Sorts the keys of some shards into three sets. The thread moves them from `uncompared` to one of the others.
+    """Sorts the keys of some shards into three sets. The thread moves them from `uncompared_keys` to one of the others.
 
     Weights that `from_pretrained` has quantized cannot be compared. They count as found, and are in none of the sets.
     """
@@ -23,14 +23,14 @@ class FileComparison:
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.shards: dict[str, FrozenShard] = {}
         """The checksum and the shape of each shard, by its key."""
-        self.uncompared: set[str] = set()
+        self.uncompared_keys: set[str] = set()
         """The head is in the files, and the rest is unknown."""
-        self.read_back: set[str] = set()
+        self.keys_in_files: set[str] = set()
         """The whole shard is in the files."""
         self.not_in_files: set[str] = set()
 
         self.files = ModelFiles(())
-        self.stamps: dict[str, list[int]] = {}
+        self.file_sizes_and_mtimes: dict[str, list[int]] = {}
         """The size and modification time of each file, before the comparison."""
         self.thread = BackgroundTask("zrun-base-model")
         self._cancelled = threading.Event()
@@ -53,9 +53,9 @@ class FileComparison:
 
     def _search_files(self, train_state: TrainState, as_set_up: Collection[Shard]) -> None:
         """Find the shards that the base model's files may have, and start comparing them in the background."""
-        models = train_state.indexes()
+        models = train_state.module_indexes()
         self.files = ModelFiles(find_model_files(models.values()))
-        self.stamps = stamp_files(self.files.paths)
+        self.file_sizes_and_mtimes = stamp_files(self.files.paths)
 
         # A restarted script quantizes the same files again, so those weights count as found without a comparison.
         quantized = {name for name, model in models.items() if is_quantized(model) and find_model_files([model])}
@@ -68,7 +68,7 @@ class FileComparison:
 
         same_head = {key for key in self.not_in_files if self.files.may_have(self.shards[key])}
         self.not_in_files -= same_head
-        self.uncompared = same_head
+        self.uncompared_keys = same_head
         # The largest shards are usually embeddings, which scripts change most often. So a difference is found early.
         largest_first = sorted(same_head, key=lambda key: -self.shards[key].bytes)
         if same_head:
@@ -85,15 +85,15 @@ class FileComparison:
             except (MemoryError, RuntimeError):
                 is_equal = False
             if is_equal:
-                self.read_back.add(key)
+                self.keys_in_files.add(key)
             else:
                 self.not_in_files.add(key)
-            self.uncompared.discard(key)
+            self.uncompared_keys.discard(key)
 
     def ids_in_files(self) -> list[str]:
         """Return the checksums of the shards that were found so far. Any thread may call it."""
-        # Read `uncompared` first. In the other order, a key that the thread moves meanwhile could be missed in both.
-        unsure = set(self.uncompared)
+        # Read `uncompared_keys` first. In the other order, a key that the thread moves meanwhile could be missed in both.
+        unsure = set(self.uncompared_keys)
         unsure |= self.not_in_files
         return [shard.content_id for key, shard in self.shards.items() if key not in unsure]
 

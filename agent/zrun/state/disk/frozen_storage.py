@@ -4,7 +4,7 @@ Most frozen shards are in the base model's files already. The rest, such as a ra
 *store*, a folder beside the checkpoints. Each is stored under its *content id*, which is its checksum.
 
 A FileComparison finds out which shards those are. Its `shards` describes all frozen shards by key. Its thread works
-through the keys in `uncompared`, and adds those that the files lack to `not_in_files`. Since that may grow at any
+through the keys in `uncompared_keys`, and adds those that the files lack to `not_in_files`. Since that may grow at any
 moment, the code here iterates over copies of it.
 """
 
@@ -32,7 +32,7 @@ class FrozenStorage:
 
     def __init__(self, train_state: TrainState, comparison: FileComparison, store: Path | None) -> None:
         self.writer: FrozenWriter | None = None
-        """Writes in the background. `stored` has the paths by content id, and `failed` any reason for giving up."""
+        """Writes in the background. `paths_by_content_id` has the paths by content id, and `failure_reason` any reason for giving up."""
         self._train_state = train_state
         self._comparison = comparison
         self._store = store
@@ -47,7 +47,7 @@ class FrozenStorage:
         earlier = StoredShards(self._store, rank)
         for key in list(self._comparison.not_in_files):
             if (path := earlier.locate(self._comparison.shards[key])) is not None:
-                self.writer.stored[self._comparison.shards[key].content_id] = path
+                self.writer.paths_by_content_id[self._comparison.shards[key].content_id] = path
 
     def check_room(self, needed: int) -> bool:
         """Return whether `needed` bytes may be stored, and fail the writer if not."""
@@ -55,26 +55,26 @@ class FrozenStorage:
             return False
         free_bytes = get_storage(self._store).free_bytes(self._store)  # -1 if unknown
         if 0 <= free_bytes < _FREE_SPACE_FACTOR * needed:
-            self.writer.failed = "the disk has too little room"
-        return not self.writer.failed
+            self.writer.failure_reason = "the disk has too little room"
+        return not self.writer.failure_reason
 
-    def unstored(self) -> set[str]:
+    def unstored_keys(self) -> set[str]:
         """Return the keys of the shards that still have to be stored."""
-        stored = self.writer.stored if self.writer is not None else {}
+        stored = self.writer.paths_by_content_id if self.writer is not None else {}
         shards = {key: self._comparison.shards[key] for key in list(self._comparison.not_in_files)}
         return {key for key, shard in shards.items() if shard.content_id not in stored and shard not in self._changed}
 
     def unstored_bytes(self) -> int:
-        return sum(self._comparison.shards[key].bytes for key in self.unstored())
+        return sum(self._comparison.shards[key].bytes for key in self.unstored_keys())
 
-    def changed(self) -> set[str]:
+    def changed_keys(self) -> set[str]:
         """The keys of the shards that were modified before they could be stored."""
         return {key for key, shard in self._comparison.shards.items() if shard in self._changed}
 
     def store_next_batch(self) -> None:
         """Start storing the next batch, if the previous one is written."""
         writer = self.writer
-        if writer is None or not writer.is_idle or not (keys := self.unstored()):
+        if writer is None or not writer.is_idle or not (keys := self.unstored_keys()):
             return
         try:
             live = self._pair_with_tensors(keys)
@@ -84,7 +84,7 @@ class FrozenStorage:
             modified = writer.write_batch(live)
             self._changed.update(modified)
         except (CheckpointError, MemoryError, RuntimeError) as error:
-            writer.failed = f"{type(error).__name__}: {error}"
+            writer.failure_reason = f"{type(error).__name__}: {error}"
 
     def store_rest(self) -> None:
         """Start storing all that is left. Training must have stopped."""
@@ -92,15 +92,15 @@ class FrozenStorage:
             return
         try:
             # Include the shards that the comparison has not reached, since the files may turn out to lack them too.
-            candidates = self._pair_with_tensors(set(self._comparison.uncompared) | self.unstored())
+            candidates = self._pair_with_tensors(set(self._comparison.uncompared_keys) | self.unstored_keys())
             self.writer.write_rest(lambda: self._unstored_among(candidates))
         except (CheckpointError, RuntimeError) as error:
-            self.writer.failed = f"{type(error).__name__}: {error}"
+            self.writer.failure_reason = f"{type(error).__name__}: {error}"
 
     def _unstored_among(self, candidates: _LiveShards) -> _LiveShards:
         """Wait for the comparison to end, and return the candidates that need storing. Runs on the writer's thread."""
         self._comparison.thread.wait()
-        wanted = {self._comparison.shards[key] for key in self.unstored()}
+        wanted = {self._comparison.shards[key] for key in self.unstored_keys()}
         return [(shard, tensor) for shard, tensor in candidates if shard in wanted]
 
     def _pair_with_tensors(self, keys: Collection[str]) -> _LiveShards:

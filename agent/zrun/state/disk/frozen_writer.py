@@ -30,16 +30,16 @@ class FrozenWriter:
     """`write_batch` copies shards to the host on the training thread, and a background thread makes one file of them.
 
     So memory use is bounded, no other thread touches the device during training, and no tensor of the script is kept
-    alive. A file gets its final name once it is durable, and only then do its shards count as `stored`. After the
-    first error the writer is `failed` and writes nothing more.
+    alive. A file gets its final name once it is durable, and only then do its shards count as `paths_by_content_id`. After the
+    first error the writer is `failure_reason` and writes nothing more.
     """
 
     def __init__(self, folder: Path, rank: int) -> None:
         self._folder = folder
         self._rank = rank
-        self.stored: dict[str, Path] = {}
+        self.paths_by_content_id: dict[str, Path] = {}
         """The file of each content id."""
-        self.failed = ""
+        self.failure_reason = ""
         """The reason for the failure, or "" while there is none."""
         self._batches = 0
         self._writing = BackgroundTask("zrun-frozen")
@@ -50,7 +50,7 @@ class FrozenWriter:
 
     @property
     def is_idle(self) -> bool:
-        return not (self._writing.busy or self._rest.busy or self.failed or self._cancelled.is_set())
+        return not (self._writing.busy or self._rest.busy or self.failure_reason or self._cancelled.is_set())
 
     def write_batch(self, shards: Sequence[tuple[FrozenShard, torch.Tensor]]) -> list[FrozenShard]:
         """Start writing the smallest of these shards. Return those among them whose tensor has changed."""
@@ -82,15 +82,15 @@ class FrozenWriter:
             unwritten = shards()
             try:
                 # Each round waits for the previous file, and starts the next. A shard that has changed is given up.
-                while self._writing.wait() and unwritten and not self.failed:
+                while self._writing.wait() and unwritten and not self.failure_reason:
                     with self._copying:
                         if self._cancelled.is_set():
                             return
-                        unwritten = [pair for pair in unwritten if pair[0].content_id not in self.stored]
+                        unwritten = [pair for pair in unwritten if pair[0].content_id not in self.paths_by_content_id]
                         changed = self.write_batch(unwritten)
                         unwritten = [pair for pair in unwritten if pair[0] not in changed]
             except Exception as error:
-                self.failed = f"{type(error).__name__}: {error}"
+                self.failure_reason = f"{type(error).__name__}: {error}"
 
         if not self._rest.busy:
             self._rest.start(write_all)
@@ -107,10 +107,12 @@ class FrozenWriter:
 
     def forget_deleted(self) -> None:
         """Drop the entries whose file is gone. zrun deletes the store if the script runs out of space."""
-        deleted_files = {path for path in set(self.stored.values()) if not os.path.exists(path)}  # noqa: PTH110 - it never raises
+        deleted_files = {path for path in set(self.paths_by_content_id.values()) if not os.path.exists(path)}  # noqa: PTH110 - it never raises
         if deleted_files:
-            self.failed = self.failed or f"files in {self._folder} were deleted"
-            self.stored = {key: path for key, path in list(self.stored.items()) if path not in deleted_files}
+            self.failure_reason = self.failure_reason or f"files in {self._folder} were deleted"
+            self.paths_by_content_id = {
+                key: path for key, path in list(self.paths_by_content_id.items()) if path not in deleted_files
+            }
 
     def _write(self, copies: Mapping[str, bytearray]) -> None:
         final = self._folder / f"{file_prefix(self._rank)}{secrets.token_hex(6)}.safetensors"
@@ -132,10 +134,10 @@ class FrozenWriter:
             unfinished.rename(final)
             fsync_folder(self._folder)
         except OSError as error:
-            self.failed = error.strerror or str(error)
+            self.failure_reason = error.strerror or str(error)
             self._remove_unfinished()
         else:
-            self.stored.update(dict.fromkeys(copies, final))
+            self.paths_by_content_id.update(dict.fromkeys(copies, final))
 
     def _remove_unfinished(self) -> None:
         with suppress(OSError):

@@ -11,7 +11,7 @@ from zrun.core.errors import CheckpointError, StoreError, UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.directory import claims, newest_resume_step, scan
+from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_resume_step, scan
 from zrun.state.disk import commit
 from zrun.state.disk.candidates import CheckpointFolder, find_candidates
 from zrun.state.disk.fencing import read_owners
@@ -84,7 +84,7 @@ def _survey(
     drafts.commit_finished(directory, job)
     return _Survey(
         candidates=find_candidates(directory, start_from, job, ignore_other_jobs=ignore_other_jobs),
-        started_fresh=newest_resume_step(claims(directory)) == 0,
+        started_fresh=newest_resume_step(claimed_resume_steps(directory)) == 0,
         missing=describe_missing(directory, committed, job),
     )
 

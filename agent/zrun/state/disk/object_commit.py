@@ -17,7 +17,7 @@ from zrun.core.storage.object_store import ObjectStore
 from zrun.core.storage.path import ObjectPath, StoragePath
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.added_files import find_added
-from zrun.formats.checkpoint.directory import folder_name, has_manifest, parse_prefix
+from zrun.formats.checkpoint.directory import folder_name, has_manifest, parse_in_place_name
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest
 from zrun.restart.drill.kill_points import reached
 
@@ -32,7 +32,7 @@ def begin(directory: StoragePath, step: int, attempt: int, warn: Callable[[str],
     base = prefix_name(step, attempt)
     taken = []
     for name in store.folders(directory):
-        if parse_prefix(name) == (step, attempt):
+        if parse_in_place_name(name) == (step, attempt):
             # A prefix stays if it is committed, or holds files that zrun has not written.
             if has_manifest(directory / name) or find_added(directory / name):
                 taken.append(name)
@@ -56,9 +56,9 @@ def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]
     reached("rename")  # named after the step that follows the manifest on an ordinary disk
     try:
         for name in store.folders(directory):
-            step, attempt = parse_prefix(name) or (-1, 0)
+            step, attempt = parse_in_place_name(name) or (-1, 0)
             if step == manifest.step and attempt <= manifest.attempt and name != prefix.name:
-                pruning.drop(directory, directory / name, warn)
+                pruning.discard_save(directory, directory / name, warn)
     except OSError as error:  # the caller deletes a save that has failed, and this one may now be the only one
         warn(f"older saves of step {manifest.step} could not be removed: {error}")
     return prefix
@@ -68,7 +68,7 @@ def abort_uploads(directory: ObjectPath, attempt: int) -> int:
     """Abort the multipart uploads of earlier attempts, which are invisible but use storage. Return their number."""
 
     def is_of_earlier_attempt(name: str) -> bool:
-        _step, writing_attempt = parse_prefix(name) or (0, 0)
+        _step, writing_attempt = parse_in_place_name(name) or (0, 0)
         return 0 < writing_attempt < attempt
 
     return ObjectStore(directory.scheme).abort_uploads(directory, is_of_earlier_attempt)

@@ -72,9 +72,11 @@ class Restorer:
                 candidate, partial(self._load, candidate.place, train_state, fingerprint)
             )
             if reason is None:
-                # `insist` retries once, and then raises UnreadableError.
-                progress = reads.insist(candidate.path, partial(self._finish, candidate.place, train_state))
-                return RestoreResult(progress, candidate.place, skipped, own=candidate.job == self._job)
+                # `read_or_fail_attempt` retries once, and then raises UnreadableError.
+                progress = reads.read_or_fail_attempt(
+                    candidate.path, partial(self._finish, candidate.place, train_state)
+                )
+                return RestoreResult(progress, candidate.place, skipped, has_own_checkpoint=candidate.job == self._job)
             skipped.append({"path": candidate.path, "reason": reason})
             self._warn(f"{candidate.place.name} skipped: {reason}")
 
@@ -122,7 +124,7 @@ class Restorer:
             path, [difference for difference in mismatches if difference.key not in fresh_components]
         )
         # The remaining mismatches are allowed. Each names the parts that must then not be loaded.
-        skip = frozenset(name for difference in mismatches for name in difference.skip)
+        skip = frozenset(name for difference in mismatches for name in difference.names_to_skip)
         return self._load_tensors(path, manifest, train_state, skip)
 
     def _load_tensors(
@@ -136,7 +138,7 @@ class Restorer:
         try:
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
                 # During the load, the reader adds the omitted frozen tensors that it cannot find.
-                source.lacking = lacking
+                source.missing_tensors = lacking
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
             failure = str(error)
@@ -166,8 +168,10 @@ class Restorer:
 
     def _check_compatible(self, path: StoragePath, mismatches: list[Difference]) -> None:
         """Raise CheckpointError if any rank has a mismatch that `--allow-changed` does not cover."""
-        # Merge the mismatches of all ranks. `distinct` returns each different list, with a rank that has it.
-        mismatches_of_ranks = self._consensus.distinct([[mismatch.key, mismatch.text] for mismatch in mismatches])
+        # Merge the mismatches of all ranks. `gather_distinct` returns each different list, with a rank that has it.
+        mismatches_of_ranks = self._consensus.gather_distinct(
+            [[mismatch.key, mismatch.text] for mismatch in mismatches]
+        )
         key_by_text = {text: key for pairs, _ in mismatches_of_ranks for key, text in pairs}
         refused = {text: key for text, key in key_by_text.items() if key not in self._allowed}
         if refused:

@@ -20,7 +20,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint.directory import parse_prefix
+from zrun.formats.checkpoint.directory import parse_in_place_name
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.restart.drill.kill_points import reached
@@ -61,15 +61,17 @@ class DiskSaver:
 
         It sends their files to rank 0, and returns a function with which rank 0 writes them.
         """
-        self.back = back
-        self.doing = ""
+        self.background_consensus = back
+        self.save_stage_text = ""
         """A description of the current stage of the background save."""
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
     def missing_bytes(self, state: CapturedState, omitted: Collection[int] = ()) -> int:
         """How much memory a copy of the shards that this rank writes would allocate."""
-        size = sum(state.shards[index].bytes for index in state.replicas.writes if index not in omitted)
+        size = sum(
+            state.shards[index].bytes for index in state.replica_comparison.shards_to_write if index not in omitted
+        )
         return max(0, size - self._buffers.bytes)
 
     def release_buffers(self) -> None:
@@ -94,18 +96,18 @@ class DiskSaver:
 
         Raises CheckpointError on every rank if any failed, or RuntimeError if a peer died.
         """
-        self.doing = "is waiting for the other ranks"
-        failed = self.back.problems(staged.problem)
+        self.save_stage_text = "is waiting for the other ranks"
+        failed = self.background_consensus.gather_errors(staged.problem)
         raise_failures({rank: WriteOutcome(None, CheckpointError.code, text) for rank, text in failed.items()})
 
         # Send the metadata to rank 0. Each rank passes a list with one item, its own. The results mean something only
         # on rank 0, where `publish` calls the two `merge_*` functions to combine what has arrived.
-        parts = Parts(self.back)
+        parts = Parts(self.background_consensus)
         progress = staged.progress
         merge_values = collect_values(parts, [staged.values], progress.strategy)
-        merge_catalog = collect_catalog(parts, [staged.listed])
+        merge_catalog = collect_catalog(parts, [staged.catalog_shards])
         sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
-        omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted)])))
+        omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted_shards)])))
 
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
@@ -118,7 +120,7 @@ class DiskSaver:
                 attempt=claim.attempt,
                 step=progress.step,
                 batch=progress.batch,
-                world_size=self.back.world_size,
+                world_size=self.background_consensus.world_size,
                 strategy=progress.strategy,
                 saved_at=current_timestamp(),
                 files=files,
@@ -137,9 +139,9 @@ class DiskSaver:
             return [str(commit.publish(unfinished, manifest, self._warn)), sum(file.bytes for file in files)]
 
         try:
-            self.doing = "is being written"
+            self.save_stage_text = "is being written"
             written = self._write(unfinished, staged)
-            self.doing = "is being committed"
+            self.save_stage_text = "is being committed"
             final, size = self._run_on_rank_zero(partial(publish, written))
         except CheckpointError:
             self._drop(unfinished)
@@ -148,8 +150,8 @@ class DiskSaver:
 
     def _run_on_rank_zero(self, act: Callable[[], Any]) -> Any:
         """Run `act` on rank 0 and broadcast its result or its error."""
-        own_outcome = outcome_of(act, self.directory) if self.back.rank == 0 else None
-        outcome = WriteOutcome(*self.back.broadcast_from_rank_zero(own_outcome))
+        own_outcome = outcome_of(act, self.directory) if self.background_consensus.rank == 0 else None
+        outcome = WriteOutcome(*self.background_consensus.broadcast_from_rank_zero(own_outcome))
         if outcome.error_code:
             raise_failures({0: outcome})
         return outcome.returned
@@ -164,22 +166,22 @@ class DiskSaver:
         """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
         outcome = outcome_of(partial(self._write_own_file, unfinished, staged), unfinished)
         reached("part")
-        failures = self.back.gather(outcome if outcome.error_code else None)
+        failures = self.background_consensus.gather(outcome if outcome.error_code else None)
         raise_failures({rank: WriteOutcome(*failure) for rank, failure in enumerate(failures) if failure})
         if self.collect is not None:
             # All ranks call `collect` to send their files. Rank 0 then writes them, with the function that it returns.
-            self._run_on_rank_zero(self.collect(self.back, unfinished))
-        return self.back.gather_on_rank_zero(outcome.returned)
+            self._run_on_rank_zero(self.collect(self.background_consensus, unfinished))
+        return self.background_consensus.gather_on_rank_zero(outcome.returned)
 
     def _write_own_file(self, unfinished: StoragePath, staged: StagedState) -> Any:
         """Write this rank's file, and return the fields of its ShardFile, or None if it has no shards."""
         # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
-        if isinstance(unfinished, Path) and parse_prefix(unfinished.name) and self.collect is None:
+        if isinstance(unfinished, Path) and parse_in_place_name(unfinished.name) and self.collect is None:
             unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
         file_fields = None
-        if staged.shards or staged.omitted:
+        if staged.shards or staged.omitted_shards:
             file_fields = get_storage(unfinished).retry(
-                lambda: astuple(_write_shard(unfinished, self.back.rank, staged))
+                lambda: astuple(_write_shard(unfinished, self.background_consensus.rank, staged))
             )
         # If the script's own tensors were being written, a signal handler may have interrupted the training thread's
         # wait. That thread then sets `problem`, because the script may have changed the tensors during the write.
@@ -189,7 +191,7 @@ class DiskSaver:
 
     def _drop(self, unfinished: StoragePath) -> None:
         """Delete a failed save directly, because a full disk may have no space for the trash directory."""
-        if self.back.rank == 0:
+        if self.background_consensus.rank == 0:
             store = get_storage(unfinished)
             try:
                 if store.exists(unfinished):
@@ -206,10 +208,14 @@ def _write_shard(folder: StoragePath, rank: int, staged: StagedState) -> ShardFi
             for key, shard in staged.shards.items()
         ]
         # An omitted shard has no bytes. It is only metadata, whose `local` is a shape and not a tensor.
-        omitted = [(shard.name, (0, 0, shard.offsets, shard.local, checksum)) for shard, checksum in staged.omitted]
+        omitted = [
+            (shard.name, (0, 0, shard.offsets, shard.local, checksum)) for shard, checksum in staged.omitted_shards
+        ]
         return encode_index([*written, *omitted])
 
     path = folder / f"rank-{rank}.safetensors"
     metadata = {"format": "pt", "step": str(staged.progress.step)}
-    file = write(path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.digests(), index)
+    file = write(
+        path, {key: shard.local for key, shard in staged.shards.items()}, metadata, staged.wait_for_digests(), index
+    )
     return ShardFile(path.name, file.bytes, file.digest, rank, file.spans[INDEX].start, file.spans[INDEX].digest)

@@ -41,28 +41,31 @@ _TENSORS_PER_PARAMETER: Final = {
 class Retention:
     """The job's `checkpoint.keep` settings and total number of steps, where known."""
 
-    last: int
-    every: int | None = None
+    keep_last: int
+    keep_every: int | None = None
     total_steps: int | None = None
 
     @property
-    def copies(self) -> int:
+    def peak_checkpoint_count(self) -> int:
         """The peak number of checkpoints. The oldest is deleted only after a new one is committed."""
-        periodic_checkpoints = self.total_steps // self.every if self.every and self.total_steps else 0
+        periodic_checkpoints = self.total_steps // self.keep_every if self.keep_every and self.total_steps else 0
         # The last ones, the one being written, and the periodic ones beyond that: 3 + 1 + 7 for 3 last and 10 periodic.
-        return max(1, self.last) + 1 + max(0, periodic_checkpoints - max(1, self.last))
+        return max(1, self.keep_last) + 1 + max(0, periodic_checkpoints - max(1, self.keep_last))
 
 
 class Room(NamedTuple):
     """The bytes that one checkpoint needs, that the existing ones hold, and that are free (-1 if unknown)."""
 
-    needed: int
-    held: int
-    free: int
+    needed_bytes: int
+    held_bytes: int
+    free_disk_bytes: int
 
     def fits(self, copies: int) -> bool:
         """Whether the next save fits now, and `copies` checkpoints fit once the existing ones have been replaced."""
-        return self.free < 0 or (self.needed <= self.free and self.needed * copies <= self.free + self.held)
+        return self.free_disk_bytes < 0 or (
+            self.needed_bytes <= self.free_disk_bytes
+            and self.needed_bytes * copies <= self.free_disk_bytes + self.held_bytes
+        )
 
 
 def check(
@@ -74,8 +77,8 @@ def check(
     reported, and space may be freed in the meantime.
     """
     room = measure(train_state, directory)
-    if 0 <= room.free < room.needed and not resumed:
-        raise make_disk_full_error(directory, room.needed, room.free)
+    if 0 <= room.free_disk_bytes < room.needed_bytes and not resumed:
+        raise make_disk_full_error(directory, room.needed_bytes, room.free_disk_bytes)
     if shortage := describe_shortage(room, directory, retention):
         warn(shortage)
     return not shortage
@@ -84,14 +87,14 @@ def check(
 def describe_shortage(room: Room, directory: StoragePath, retention: Retention) -> str:
     """Return a warning if the checkpoints to keep will not fit, and otherwise ""."""
     needed, held, free = room
-    if room.fits(retention.copies):
+    if room.fits(retention.peak_checkpoint_count):
         return ""
     if free < needed:
         refused = make_disk_full_error(directory, needed, free)
         return f"{refused}: {refused.hint}"
     existing = f" plus {held} bytes of existing checkpoints" if held else ""
     return (
-        f"checkpoint.keep will not fit: about {needed * retention.copies} bytes needed for {retention.copies} "
+        f"checkpoint.keep will not fit: about {needed * retention.peak_checkpoint_count} bytes needed for {retention.peak_checkpoint_count} "
         f"checkpoints of {needed} bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
     )
 
@@ -123,7 +126,7 @@ def _sizes(directory: StoragePath) -> list[int]:
 def estimate(train_state: TrainState) -> int:
     """Estimate the unsharded size in bytes of the state after every optimizer's first step."""
     bytes_by_tensor: dict[int, int] = {}
-    for model in train_state.indexes().values():
+    for model in train_state.module_indexes().values():
         for tensor in (*model.parameters.values(), *model.buffers.values()):
             if not torch.nn.parameter.is_lazy(tensor):
                 shape, dtype = model.describe(tensor)  # an engine leaves the parameter itself empty, or a part

@@ -36,13 +36,13 @@ class StagedState:
     values: dict[str, Any]
     progress: Progress
     problem: str | None
-    digests: Callable[[], Mapping[str, str]] = dict
+    wait_for_digests: Callable[[], Mapping[str, str]] = dict
     """Waits for the digests that are already being computed, by key."""
-    live: bool = False
+    uses_live_tensors: bool = False
     """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
-    listed: list[ShardMetadata] = field(default_factory=list)
+    catalog_shards: list[ShardMetadata] = field(default_factory=list)
     """The shards as the catalog lists them."""
-    omitted: list[tuple[ShardMetadata, str]] = field(default_factory=list)
+    omitted_shards: list[tuple[ShardMetadata, str]] = field(default_factory=list)
     """The frozen shards that are listed but not written, each with its name in the manifest and its content id."""
     model_files: list[str] = field(default_factory=list)
 
@@ -57,14 +57,14 @@ def stage_state(
 
     `omitted` has the content ids of the shards that are only listed, by index.
     """
-    names = state.replicas.writes  # by index, for the shards that this rank writes
+    names = state.replica_comparison.shards_to_write  # by index, for the shards that this rank writes
     shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
     staged = StagedState(shards={}, values=state.values, progress=state.progress, problem=None)
     for index, content_id in omitted.items():
         # `stored_as` gives the catalog's entry, or None for an empty part of a tensor.
         if (listed := stored_as(describe_shard(state.shards[index]), names[index])) is not None:
-            staged.listed.append(listed)
-            staged.omitted.append((listed._replace(name=names[index]), content_id))
+            staged.catalog_shards.append(listed)
+            staged.omitted_shards.append((listed._replace(name=names[index]), content_id))
 
     tensors: Mapping[int, torch.Tensor]
     try:
@@ -75,11 +75,11 @@ def stage_state(
             tensors = buffers.copy(shards)
         else:
             tensors = {index: dense(shard.local) for index, shard in shards.items()}
-            staged.live = True
+            staged.uses_live_tensors = True
 
         keys = _add_shards(staged, shards, names, tensors)
         if copy is not None:
-            staged.digests = partial(_digests_by_key, copy.digests, keys)
+            staged.wait_for_digests = partial(_digests_by_key, copy.wait_for_digests, keys)
     except CheckpointError as error:
         staged.problem = str(error)  # reported to the other ranks in the background
     return staged
@@ -93,7 +93,7 @@ def _add_shards(
     for index, source in shards.items():
         if (listed := stored_as(describe_shard(source), names[index])) is None:
             continue
-        staged.listed.append(listed)
+        staged.catalog_shards.append(listed)
         shard = replace(source, name=names[index], local=tensors[index])
         # A further shard of the same tensor needs a key of its own in the file.
         keys[index] = shard.key if shard.name in staged.shards else shard.name

@@ -36,11 +36,11 @@ class BatchSeeder:
         self.seed: int | None = None
         self.epoch = 0
         self._skip = 0
-        self.skips = 0
+        self.skip_request_count = 0
         """Increases whenever an iterator is told to skip, so that a caller can see whether `skipping` had an effect."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
-    def off(self) -> None:
+    def stop_seeding(self) -> None:
         self.seed = None
 
     def begin_epoch(self, seed: int, epoch: int) -> None:
@@ -63,11 +63,11 @@ class BatchSeeder:
         original(iterator, *args, **kwargs)
         if self._skip and iterator._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
             self._to_skip[iterator] = self._skip
-            self.skips += 1
+            self.skip_request_count += 1
 
     def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Have the first request of a pass skip the batches that were noted for it."""
-        record.skip = self._to_skip.pop(iterator, 0)
+        record.batches_to_skip = self._to_skip.pop(iterator, 0)
 
     def request(self, iterator: Any, _record: PassRecord, index: Any) -> Any:
         """Seed this process for the indices, or return a request that seeds the worker."""

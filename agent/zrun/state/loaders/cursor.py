@@ -42,7 +42,7 @@ class Cursor:
         an epoch    begin_pass, [the framework iterates], state_dict, ..., end_pass
         a resume    load_state_dict, seek, [the framework iterates, and drops the last trained batches], ...
 
-    Each loader has a LoaderCursor, which takes the marks at the `base`, the loader inside the framework's wrappers.
+    Each loader has a LoaderCursor, which takes the marks at the `base_loader`, the loader inside the framework's wrappers.
     This class hands each of them its *pass*, one iteration over that loader, and combines the outcomes of their seeks.
     """
 
@@ -91,11 +91,11 @@ class Cursor:
         with self._guard:
             self._not_yet_iterated = list(self._cursors)
             for cursor in self._cursors:
-                self._patches.around("DataLoader.__iter__", self._iterate, on=type(cursor.base))
+                self._patches.around("DataLoader.__iter__", self._iterate, on=type(cursor.base_loader))
 
     def _iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Wrap a loader's `__iter__`: follow the pass if it is the epoch's first, and leave any other alone."""
-        cursor = next((cursor for cursor in self._not_yet_iterated if cursor.base is loader), None)
+        cursor = next((cursor for cursor in self._not_yet_iterated if cursor.base_loader is loader), None)
         if cursor is None:
             return original(loader)
         is_seek_to_come = any(saved.get("position") for saved in self._saved)
@@ -131,7 +131,7 @@ class Cursor:
         """Report how long a resume would need to read the data again, for the job's status. Call after each read."""
         if self._cursors and self._rank.rank == 0 and not self._has_other_order:
             seconds = sum(cursor.resume_cost_s() for cursor in self._cursors)
-            training_of(self._rank).protection.note_reread(seconds)
+            training_of(self._rank).protection_reporter.note_reread(seconds)
 
     # Saving and resuming
 
@@ -211,7 +211,7 @@ class Cursor:
         """Undo the seeks that have begun a pass, and put every stream at the start of its epoch."""
         if any(cursor.track is not None for cursor, _ in pairs):
             for cursor, _ in pairs:
-                cursor.undo()
+                cursor.undo_seek()
             reset()
         for cursor, saved in pairs:
             loader_seek.rewind(cursor, saved, reading, reset)

@@ -40,25 +40,25 @@ class EpochDatasets:
         self._start: list[str | None] | None = None
         self.are_changing = False
         """The last survey has found changes, so each read needs `before_read`."""
-        self.recent: deque[list[Changes | None] | None] = deque(maxlen=reads)
+        self.recent_changes: deque[list[Changes | None] | None] = deque(maxlen=reads)
         """EpochReader appends to this at each read: the result of `before_read`, or None if it has not called that."""
 
     @property
-    def missing(self) -> list[str]:
+    def unsaved_attributes(self) -> list[str]:
         """The names of the changed attributes that a resume would not restore."""
-        return [name for dataset in self._datasets for name in dataset.missing]
+        return [name for dataset in self._datasets for name in dataset.unsaved_attributes]
 
     def begin_epoch(self) -> None:
         self._start = [pack(self._guard.wrap(dataset.changes)()) for dataset in self._datasets]
 
     def end_epoch(self) -> None:
         self._start = None
-        self.recent.clear()
+        self.recent_changes.clear()
 
     def before_read(self) -> list[Changes | None]:
         return [self._guard.wrap(dataset.changes_before_read)() for dataset in self._datasets]
 
-    def survey(self) -> list[Changes | None]:
+    def collect_changes(self) -> list[Changes | None]:
         """Return each dataset's changes, or None where they cannot be saved. This also updates `are_changing`."""
         in_epoch = self._start is not None
         changes = []
@@ -73,9 +73,9 @@ class EpochDatasets:
         return [current_rank().world_size, *self._names]
 
     def state_dict(self) -> dict[str, Any]:
-        now = self.survey()
+        now = self.collect_changes()
         recent = []
-        for changes_at_read in self.recent:
+        for changes_at_read in self.recent_changes:
             # If a dataset cannot be saved now, drop its earlier moments too: the cause may precede them.
             pairs = zip(changes_at_read or (), now, strict=False)
             recent.append([None if current is None else pack(earlier) for earlier, current in pairs])
@@ -122,4 +122,4 @@ class EpochDatasets:
         moment = saved["recent"][-reads_left] if reads_left else saved["now"]
         for dataset, packed in zip(self._datasets, moment, strict=False):
             self._guard.wrap(dataset.update)(packed)
-        self.survey()
+        self.collect_changes()

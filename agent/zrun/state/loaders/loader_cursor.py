@@ -42,21 +42,21 @@ class LoaderCursor:
     """
 
     def __init__(self, loader: Any, base: Any, patches: Patches) -> None:
-        self.base = base
+        self.base_loader = base
         self.name = type(getattr(base, "dataset", base)).__name__
         self.track: Track | None = None
         """The record of the current pass: its position, its marks, and the digests of its first and last batches."""
         self.loader = loader
         self.patches = patches
         self._guard = Guard("the data cursor", current_rank().warn)
-        self.workers: int = base.num_workers if isinstance(base, DataLoader) else 0
-        follower = get_follower() if self.workers else None
+        self.worker_count: int = base.num_workers if isinstance(base, DataLoader) else 0
+        follower = get_follower() if self.worker_count else None
         self._followed = None if follower is None else follower.follow(base)
         """What the loader's workers have reported, such as how long each was busy."""
 
         reads = dispatch.reads_per_batch(loader, base)
         self.reads_per_batch = 1 if reads is None else reads
-        """Batches of `base`, which positions count, for each batch of the framework.
+        """Batches of `base_loader`, which positions count, for each batch of the framework.
 
         This is normally 1. Under Accelerate's *dispatcher*, rank 0 reads for all: on 4 ranks, it may be 4 there, and is
         0 on the others.
@@ -76,7 +76,7 @@ class LoaderCursor:
         """The first samples of the pass, with which a dispatcher fills up the last batch."""
         self._opened: _Batches | None = None
         """A pass that was started from a mark, until `follow` hands it to the framework."""
-        self._timer = RereadTimer(0.0, self.workers, self._followed)
+        self._timer = RereadTimer(0.0, self.worker_count, self._followed)
 
     # Reading
 
@@ -93,7 +93,7 @@ class LoaderCursor:
 
     def _begin_track(self, mark: Mark | None) -> Track:
         """Begin the record of a pass that starts at `mark`, or at the first batch if that is None."""
-        self.track = Track(max(self.workers, 1), _LOOK_BACK * self.reads_per_batch)
+        self.track = Track(max(self.worker_count, 1), _LOOK_BACK * self.reads_per_batch)
         self.track.obstacle = self.source.obstacle
         if mark is not None:
             self.track.position = mark.position
@@ -102,9 +102,9 @@ class LoaderCursor:
         # A dispatcher fills up a short last batch with the first samples of the pass, which a seek would skip.
         # So a pass that starts at position 0 collects one sample for each rank. `Padding(0)` collects none.
         ranks = current_rank().world_size
-        is_padded = self._is_dispatched and ranks > 1 and not (self.base.drop_last or self.track.obstacle)
+        is_padded = self._is_dispatched and ranks > 1 and not (self.base_loader.drop_last or self.track.obstacle)
         self._padding = dispatch.Padding(ranks if is_padded and not self.track.position else 0)
-        self._timer = RereadTimer(self.track.read_s, self.workers, self._followed)
+        self._timer = RereadTimer(self.track.read_s, self.worker_count, self._followed)
         return self.track
 
     def read(self, track: Track, batches: Iterator[Any]) -> Any:
@@ -154,8 +154,8 @@ class LoaderCursor:
     def layout(self) -> list[Any]:
         """What a mark depends on. The number of ranks does not matter to a stream that one rank reads for all."""
         ranks = 0 if self._is_dispatched else current_rank().world_size
-        batch_size = self.base.batch_size if isinstance(self.base, DataLoader) else None
-        return [type(self.base).__name__, self.name, ranks, self.workers, batch_size]
+        batch_size = self.base_loader.batch_size if isinstance(self.base_loader, DataLoader) else None
+        return [type(self.base_loader).__name__, self.name, ranks, self.worker_count, batch_size]
 
     def state_dict(self, unread: int, batches: int) -> dict[str, Any]:
         """Return the state after the framework has trained on `batches` of its batches.
@@ -192,7 +192,7 @@ class LoaderCursor:
     def restores_workers(self, saved: Mapping[str, Any]) -> bool:
         """Return whether a seek gives each persistent worker the state that it takes into later epochs."""
         # A mark has one part for each worker that had batches left, unless it is the loader's own state_dict().
-        has_part_for_each_worker = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self.workers
+        has_part_for_each_worker = bool(saved.get("mark")) and len(saved["mark"]["parts"]) == self.worker_count
         return has_part_for_each_worker and not self.source.has_own_state
 
     def open_at(self, mark: Mark) -> "_Batches":
@@ -202,10 +202,10 @@ class LoaderCursor:
             track.add(mark, cost_s=0.0)
         else:
             track.origin = mark
-        self._opened = _Batches(self, track, self.source.open(mark, lambda: iter(self.base)))
+        self._opened = _Batches(self, track, self.source.open(mark, lambda: iter(self.base_loader)))
         return self._opened
 
-    def inherit(self, saved: Mapping[str, Any]) -> None:
+    def inherit_saved_track(self, saved: Mapping[str, Any]) -> None:
         """Give a pass that a seek has opened what the earlier attempt knew about the batches that it has skipped."""
         if self._opened is None or self.track is None:
             return
@@ -219,7 +219,7 @@ class LoaderCursor:
             self._padding = dispatch.Padding(packed=saved["padding"])
             self._opened.substitutes = self._padding.as_round(self.reads_per_batch)
 
-    def undo(self) -> None:
+    def undo_seek(self) -> None:
         """Drop the pass that `open_at` has started."""
         if self.track is not None:
             self.track = None
@@ -228,7 +228,7 @@ class LoaderCursor:
 
     def load_unchecked(self, state: Any, position: int) -> None:
         """Start a pass from the loader's own state, as a release up to 0.5.0 has saved it."""
-        self.source = InProcess(self.base, self.base)
+        self.source = InProcess(self.base_loader, self.base_loader)
         self.open_at(Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}]))
 
 

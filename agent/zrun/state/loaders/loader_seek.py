@@ -33,7 +33,7 @@ Reading = Callable[[int], AbstractContextManager[object]]
 def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: Reading) -> SeekOutcome:
     """Try to open an iterator that has skipped the framework's first `unread` batches.
 
-    The cursor keeps that iterator for the framework. If it is not to be used, call `cursor.undo()`.
+    The cursor keeps that iterator for the framework. If it is not to be used, call `cursor.undo_seek()`.
     `saved` comes from the cursor's `state_dict`.
     """
     # An `obstacle` is the reason why a stream can have no marks.
@@ -52,7 +52,7 @@ def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: R
     mark = Mark(**saved["mark"])
     outcome = _open_and_check(cursor, mark, target, saved, reading)
     # The cursor has not seen the skipped batches, so it takes its records of them from the earlier attempt.
-    cursor.inherit(saved)
+    cursor.inherit_saved_track(saved)
     return outcome._replace(read_s=saved["read_s"])  # how long reading from the epoch's start would take
 
 
@@ -75,7 +75,7 @@ def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, res
     else:
         # Read one batch from the origin, and compare its digest.
         is_usable = _open_and_check(cursor, origin, 1, saved, reading).quality == Quality.EXACT
-        cursor.undo()
+        cursor.undo_seek()
         reset()
     if is_usable:
         cursor.open_at(origin)
@@ -92,8 +92,8 @@ def _open_and_check(
     counting.around("_BaseDataLoaderIter.__next__", partial(_count_from, cursor, mark))
     try:
         # Tell zrun's other hooks that these batches are not trained on, and bypass the script's wrappers.
-        with rereading(), current_rank().part(ReceivedBatches).dropping():
-            digests = _read_digests(cursor.open_at(mark), mark, target, reading, has_workers=bool(cursor.workers))
+        with rereading(), current_rank().part(ReceivedBatches).ignoring_batches():
+            digests = _read_digests(cursor.open_at(mark), mark, target, reading, has_workers=bool(cursor.worker_count))
     except StopIteration:
         return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {cursor.name} ends too early")
     except Exception as error:
@@ -108,7 +108,7 @@ def _open_and_check(
 def _count_from(cursor: LoaderCursor, mark: Mark, original: Callable[..., Any], batches: Any) -> Any:
     """Make torch's iterator count on from the mark, because a batch's id and seed follow from its count."""
     is_first = cursor.track is not None and cursor.track.position == mark.position
-    is_of_loader = batches._dataset is getattr(cursor.base, "dataset", None)  # noqa: SLF001
+    is_of_loader = batches._dataset is getattr(cursor.base_loader, "dataset", None)  # noqa: SLF001
     # A new iterator counts from 0. StatefulDataLoader's restores its count, but doubles it if it has to read up to
     # the position. Both cases are corrected before the first read.
     if is_first and is_of_loader and batches._num_yielded in (0, 2 * mark.position):  # noqa: SLF001

@@ -65,12 +65,14 @@ class TrainingWorkers:
         # A pool has `failed` if a worker has reported that its generators cannot be restored.
         if first_pass.origin is not None:
             state["running"] = True
-            state["origin"] = None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.drawn)
+            state["origin"] = (
+                None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.used_generator_names)
+            )
 
         # Batches are skipped by their indices, which a stream lacks. Nor may the workers have begun another pass since.
-        if first_pass.pool.current is first_pass and not first_pass.pool.stream:
+        if first_pass.pool.current_pass is first_pass and not first_pass.pool.is_stream:
             state["position"] = position
-            state["inside"] = pack_mark(first_pass.before(position), followed.drawn)
+            state["inside"] = pack_mark(first_pass.mark_before(position), followed.used_generator_names)
         return state
 
     @property
@@ -147,11 +149,13 @@ class OtherLoaders:
         """Name the datasets of all other persistent loaders whose latest pass has begun during this training."""
         known = set(map(id, known_loaders))
         follower = get_follower()
-        pools = follower.persistent() if follower is not None else []
+        pools = follower.persistent_pools() if follower is not None else []
         return {
-            pool.followed.name
+            pool.loader_record.name
             for loader, pool in pools
-            if id(loader) not in known and pool.current is not None and pool.current.began > self._created
+            if id(loader) not in known
+            and pool.current_pass is not None
+            and pool.current_pass.start_tick > self._created
         }
 
     def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:
@@ -174,13 +178,13 @@ class OtherLoaders:
 
 def base_of(loader: Any) -> Any:
     """Return the DataLoader inside any wrappers, or None."""
-    # `layers` is empty unless the object is a loader, or wraps exactly one.
-    base = loader_parts.unwrap(loader) if loader_parts.layers(loader) else None
+    # `wrapper_chain_of` is empty unless the object is a loader, or wraps exactly one.
+    base = loader_parts.unwrap(loader) if loader_parts.wrapper_chain_of(loader) else None
     # A subclass may never have called DataLoader.__init__, which sets this attribute.
     is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)
     return base if is_initialized else None
 
 
-def undescribed(*, running: bool) -> dict[str, Any]:
+def legacy_worker_state(*, running: bool) -> dict[str, Any]:
     """Return the state of workers in a save of an earlier release, which tells at most whether they were running."""
     return {"running": running}

@@ -42,11 +42,11 @@ class Followed:
     """The class of its dataset."""
     first_pass: "PoolPass | None" = None
     """The epoch's first pass, once it has begun. A callback may begin others, to look at a batch."""
-    reported: bool = False
+    has_worker_reported: bool = False
     """One of its workers has reported, in this attempt or an earlier one."""
-    drawn: set[str] = field(default_factory=set)
+    used_generator_names: set[str] = field(default_factory=set)
     """The names of the generators that its workers have used."""
-    seeded: bool = False
+    is_seeded_per_batch: bool = False
     """Each batch is seeded by its indices, so it does not matter which worker loads it."""
     next_pass: NextPass = field(default_factory=NextPass)
     """What a resume asks of the next pass. Its `plan` has a position, and the mark that belongs to it."""
@@ -63,8 +63,8 @@ class PoolPass:
         self.pool = pool
         self.origin = origin
         """The mark with which persistent workers began this pass. None if the workers were started for it."""
-        self.began = next(clock)
-        self.skipped = 0
+        self.start_tick = next(clock)
+        self.skipped_batch_count = 0
         """How many batches a resume has left out. With 10, the batch that torch numbers 0 is at position 10."""
         self.busy_s = [0.0] * pool.size
         self._history: list[deque[tuple[int, States]]] = [deque(maxlen=depth) for _ in range(pool.size)]
@@ -79,13 +79,13 @@ class PoolPass:
     def add(self, worker: int, position: int, states: States) -> None:
         self._history[worker].append((position, states))
 
-    def before(self, position: int) -> PoolMark | None:
+    def mark_before(self, position: int) -> PoolMark | None:
         """Return the mark with which to continue at `position`, or None if it is unknown.
 
         The rank must have received all earlier batches, because the workers' states come with them.
         """
         self.pool.collect()
-        if self.pool.failed or position < self.skipped:
+        if self.pool.failed or position < self.skipped_batch_count:
             return None
         states = []
         for history in self._history:
@@ -107,22 +107,22 @@ class Pool:
     """
 
     def __init__(self, followed: Followed, loader: Any) -> None:
-        self.followed = followed
+        self.loader_record = followed
         self.size: int = loader.num_workers
         self.seed = 0
         """torch's base seed for these workers."""
         self.failed = False
         """The workers' states cannot be restored, so the pool gives no marks."""
-        self.current: PoolPass | None = None
+        self.current_pass: PoolPass | None = None
         """The latest pass. Only persistent workers make several."""
         self._task_info_of_pass: object = None
         """torch's `_task_info`, a dict that it creates for each pass. Another object there shows a new pass."""
 
         # A stream cannot skip by index. Its workers report their copy's state_dict(), which new workers can load.
-        self.stream = isinstance(loader.dataset, IterableDataset)
+        self.is_stream = isinstance(loader.dataset, IterableDataset)
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
-        self.seeking: SeekingInit | None = None
+        self.seeking_init_fn: SeekingInit | None = None
         """The worker_init_fn that loads the saved parts of a stream, until the first pass begins."""
 
         # A worker answers each prefetched request, and also acknowledges the start of a pass.
@@ -156,69 +156,69 @@ class Pool:
     def _begin_pass(self, iterator: Any) -> None:
         # Persistent workers carry their states over. No report is outstanding, because torch has waited until they
         # had answered everything from the previous pass.
-        origin = None if self.current is None else self.mark(self._reported_states)
+        origin = None if self.current_pass is None else self.mark(self._reported_states)
         # Each worker's history covers what it has read ahead, the last received batches, and the state before those.
-        self.current = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
+        self.current_pass = PoolPass(self, origin, self._max_owed_answers + _LOOK_BACK + 1)
         self._task_info_of_pass = iterator._task_info
         self._unanswered.clear()
         self.stream_states.clear()
         self._restored_mark = None
 
-        if self.seeking is not None:
+        if self.seeking_init_fn is not None:
             # The workers of a resumed stream take their turns in the saved order.
-            iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking.parts])
-            self.seeking = None
+            iterator._worker_queue_idx_cycle = itertools.cycle([part["worker"] for part in self.seeking_init_fn.parts])
+            self.seeking_init_fn = None
 
         # A resume restores the workers in the epoch's first pass: here for batch 0, and else in `skip_batches`.
         # Before that, it may run an empty pass just to start persistent workers, which does not count as the first.
-        if self.followed.first_pass is None and not self.followed.next_pass.only_starts_workers:
-            self.followed.first_pass = self.current
-            self._restore_if_planned(iterator, self.current)
+        if self.loader_record.first_pass is None and not self.loader_record.next_pass.only_starts_workers:
+            self.loader_record.first_pass = self.current_pass
+            self._restore_if_planned(iterator, self.current_pass)
 
     def requested(self, iterator: Any, indices: Any) -> None:
         """Call with the indices that the iterator is about to send."""
         request = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
         self._probe = [request]
-        if not self.stream:
+        if not self.is_stream:
             self._unanswered[iterator._send_idx] = request  # `_send_idx` is the number that the request will get
 
     # Reports
 
     def collect(self) -> None:
         """Take in the reports that have arrived."""
-        while self._inbox and self.current is not None:
+        while self._inbox and self.current_pass is not None:
             report = self._inbox.popleft()
             # A report has only the generators that have changed. They are laid over the worker's last full states,
             # which a worker that was just started or restored sends along as `initial`.
             states = (report.initial or self._reported_states[report.worker] or {}) | report.changed
             self._reported_states[report.worker] = states
-            self.followed.reported = True
-            self.followed.drawn.update(report.changed)
+            self.loader_record.has_worker_reported = True
+            self.loader_record.used_generator_names.update(report.changed)
 
             # Only an answer with a batch has a number. The other kind acknowledges the start of a new pass.
             if isinstance(report.number, int):
                 self._unanswered.pop(report.number, None)
-                self._record_batch(self.current, report, states)
+                self._record_batch(self.current_pass, report, states)
             if report.problem and not self.failed:
                 self._give_up(report.problem)
 
     def _record_batch(self, current: PoolPass, report: Report, states: States) -> None:
         """Record what a worker has sent along with a batch, and the `states` that it had after loading it."""
         current.busy_s[report.worker] += report.busy_s
-        self.followed.busy_s = current.busy_s
-        self.followed.changed_counters.update(report.changed_counters)
+        self.loader_record.busy_s = current.busy_s
+        self.loader_record.changed_counters.update(report.changed_counters)
         if report.stream_state is not None:
             self.stream_states[report.number] = report.stream_state
 
         if report.initial is not None:
             current.add(report.worker, _BEFORE_FIRST_BATCH, report.initial)
-        current.add(report.worker, current.skipped + report.number, states)
+        current.add(report.worker, current.skipped_batch_count + report.number, states)
 
     def _give_up(self, problem: str) -> None:
         self.failed = True
         current_rank().report_risk(
             Risk.INEXACT_RESUME,
-            f"the random numbers of the workers that load {self.followed.name} cannot be restored ({problem})",
+            f"the random numbers of the workers that load {self.loader_record.name} cannot be restored ({problem})",
             "Use the global generators, or a few that the dataset's __init__ or worker_init_fn creates.",
         )
 
@@ -241,13 +241,13 @@ class Pool:
         those requests. It lists none for a stream, whose batches cannot be loaded again without all earlier ones.
         """
         self.collect()
-        if self.failed or self.current is None:
+        if self.failed or self.current_pass is None:
             return None
         if self._restored_mark is not None:
             return self._restored_mark
         pending: list[list[Any]] = [[] for _ in range(self.size)]
         for number, request in self._unanswered.items():
-            worker = (self.current.skipped + number) % self.size
+            worker = (self.current_pass.skipped_batch_count + number) % self.size
             pending[worker].append(request)
         return self.mark(self._reported_states, pending)
 
@@ -255,18 +255,18 @@ class Pool:
 
     def skip_batches(self, iterator: Any, count: int) -> None:
         """Call before the first `count` batches of a pass are taken from the sampler and dropped."""
-        assert self.current is not None
-        self.current.skipped = count
+        assert self.current_pass is not None
+        self.current_pass.skipped_batch_count = count
         # Advance the turn to the worker that would have loaded batch `count`.
         for _ in range(count % self.size):
             next(iterator._worker_queue_idx_cycle)
-        self._restore_if_planned(iterator, self.current)
+        self._restore_if_planned(iterator, self.current_pass)
 
     def _restore_if_planned(self, iterator: Any, current: PoolPass) -> None:
         """Send the workers their saved states, if the pass starts at the position to which those belong."""
-        plan = self.followed.next_pass.plan
-        if plan is not None and plan.position == current.skipped:
-            self.followed.next_pass.plan = None
+        plan = self.loader_record.next_pass.plan
+        if plan is not None and plan.position == current.skipped_batch_count:
+            self.loader_record.next_pass.plan = None
             self._send_states(iterator, plan.mark)
             current.start_from(plan.mark)
 
@@ -276,7 +276,7 @@ class Pool:
         self._restored_mark = mark
 
     def _send_states(self, iterator: Any, mark: PoolMark) -> None:
-        drawn = frozenset(self.followed.drawn)
+        drawn = frozenset(self.loader_record.used_generator_names)
         self._probe = self._probe or mark.probe
         for queue, states, pending in zip(iterator._index_queues, mark.states, mark.pending, strict=True):
             queue.put(Restore(states or {}, drawn, mark.probe, pending))

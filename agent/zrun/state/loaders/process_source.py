@@ -104,7 +104,7 @@ class InProcess(Source):
         self._state.load(self._loaded_part)
         iterator = iterate()
         # Note which attributes the load has set, so that `end_pass` can keep them from affecting later epochs.
-        self._state.loaded()
+        self._state.note_loaded_attributes()
         return iterator
 
     def undo(self) -> None:

@@ -27,7 +27,7 @@ class RereadProgress:
 
     def advance(self, done: int) -> None:
         """Note that `done` batches have been read."""
-        self._rank.progressed()  # so that the long read is not taken for a hang
+        self._rank.report_progress()  # so that the long read is not taken for a hang
         now = time.monotonic()
         if self._first is None:
             self._first = (done, now)
@@ -49,11 +49,11 @@ class RereadProgress:
 def rereading() -> Iterator[None]:
     """Surround reads whose batches are not trained on."""
     rank = current_rank()
-    rank.rereading = True
+    rank.is_replaying_batches = True
     try:
         yield
     finally:
-        rank.rereading = False
+        rank.is_replaying_batches = False
 
 
 class RereadTimer:

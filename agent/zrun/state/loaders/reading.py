@@ -25,7 +25,7 @@ from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.epoch_datasets import EpochDatasets
 from zrun.state.loaders.epoch_order import EpochOrder
 from zrun.state.loaders.first_batches import OTHER_ORDER, FirstBatches
-from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, undescribed
+from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, legacy_worker_state
 from zrun.state.loaders.outcome import Quality
 from zrun.state.loaders.own_generators import (
     GeneratorRecord,
@@ -149,11 +149,11 @@ class EpochReader:
         if record is not None:
             with self._guard:
                 self._recent.append(record)
-                self.datasets.recent.append(attributes)
+                self.datasets.recent_changes.append(attributes)
                 self._reads += 1
                 # Look for changed attributes after 1, 2, 4, ... reads: it is slow, but snapshots may be rare.
                 if self._reads.bit_count() == 1:
-                    self.datasets.survey()
+                    self.datasets.collect_changes()
                     self._report_missing()
                 if self.cursor.is_used:
                     self.cursor.report_cost()
@@ -164,10 +164,10 @@ class EpochReader:
 
     def _report_missing(self) -> None:
         """Report the state of datasets and workers that changes in training, but that a resume would not restore."""
-        missing = self.datasets.missing
+        missing = self.datasets.unsaved_attributes
         for workers in self._workers:
             missing += [f"{name} in the loader's workers" for name in sorted(workers.changed_counters)]
-        training_of(current_rank()).protection.note_missing(missing)
+        training_of(current_rank()).protection_reporter.note_missing(missing)
 
     def end_epoch(self) -> None:
         self.cursor.end_pass()
@@ -232,7 +232,7 @@ class EpochReader:
     def _restore_workers(self, saved: SavedEpoch, epoch: int) -> None:
         """Start persistent workers as they were before the epoch."""
         # A save of an earlier release describes no workers. Persistent ones were running after the first epoch.
-        states = saved.get("workers", [undescribed(running=epoch > 0)] * len(self._workers))
+        states = saved.get("workers", [legacy_worker_state(running=epoch > 0)] * len(self._workers))
         for workers, state in zip(self._workers, states, strict=False):
             workers.restore(state, quietly=self._seeded, seeks=self.cursor.restores_workers())
 
@@ -348,11 +348,11 @@ class EpochReader:
             return
 
         # The seeder is zrun's hook on all DataLoaders. If a pass begins in this block, it drops the sampler's first
-        # `unread` batches of indices, and increments `skips`.
-        earlier_skips = seeder.skips
+        # `unread` batches of indices, and increments `skip_request_count`.
+        earlier_skips = seeder.skip_request_count
         with seeder.skipping(unread):
             self.read(iterator.__next__)
-        if seeder.skips > earlier_skips:  # otherwise it is a stream, or was created earlier
+        if seeder.skip_request_count > earlier_skips:  # otherwise it is a stream, or was created earlier
             self.batches += unread
 
     def _end_plans(self) -> None:
@@ -410,7 +410,7 @@ class EpochReader:
         self._restored = None
         self._end_plans()
 
-    def drop(self, iterator: Iterator[Any], batches: int) -> None:
+    def read_and_discard(self, iterator: Iterator[Any], batches: int) -> None:
         """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
         self.batches = 0
         self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False, may_give_up=False)

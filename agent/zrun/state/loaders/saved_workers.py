@@ -28,9 +28,11 @@ def basic_state(loader: Any, followed: Followed | None) -> dict[str, Any]:
         "ranks": current_rank().world_size,
         "workers": loader.num_workers,
         # The names of the generators that the workers have used, or None if no worker has reported yet.
-        "drawn": sorted(followed.drawn) if followed is not None and followed.reported else None,
+        "drawn": sorted(followed.used_generator_names)
+        if followed is not None and followed.has_worker_reported
+        else None,
         # Whether zrun seeds each batch, so that the workers' generators do not matter.
-        "seeded": followed is not None and followed.seeded,
+        "seeded": followed is not None and followed.is_seeded_per_batch,
         # Whether a resume must start persistent workers before the next pass. The callers set this.
         "running": False,
     }
@@ -41,7 +43,7 @@ def state_between_passes(loader: Any) -> dict[str, Any]:
     follower = get_follower() if loader.num_workers else None
     followed = None if follower is None else follower.follow(loader)
     pool = None if follower is None else follower.pool_of(loader._iterator)
-    origin = None if pool is None else pack_mark(pool.mark_for_next_pass(), pool.followed.drawn)
+    origin = None if pool is None else pack_mark(pool.mark_for_next_pass(), pool.loader_record.used_generator_names)
     return basic_state(loader, followed) | {"running": is_running(loader), "origin": origin}
 
 
@@ -70,9 +72,9 @@ def restore_workers(loader: Any, saved: Mapping[str, Any], *, quietly: bool, see
     if follower is not None and fits:
         # Take over what the earlier attempt had learned about these workers.
         followed = follower.follow(loader)
-        followed.reported |= saved["drawn"] is not None
-        followed.drawn.update(saved["drawn"] or ())
-        followed.seeded = saved["seeded"]
+        followed.has_worker_reported |= saved["drawn"] is not None
+        followed.used_generator_names.update(saved["drawn"] or ())
+        followed.is_seeded_per_batch = saved["seeded"]
     if _has_same_ranks(saved) and not fits:
         _report_changed_worker_count(loader, saved)
 

@@ -60,7 +60,7 @@ class PoolFollower:
     def pool_of(self, iterator: Any) -> Pool | None:
         return None if iterator is None or self.guard.disabled else self._pools.get(iterator)
 
-    def persistent(self) -> list[tuple[Any, Pool]]:
+    def persistent_pools(self) -> list[tuple[Any, Pool]]:
         """The loaders whose persistent workers are running."""
         pools = ((loader, self.pool_of(loader._iterator)) for loader in list(self._loaders))
         return [(loader, pool) for loader, pool in pools if pool is not None]
@@ -88,9 +88,9 @@ class PoolFollower:
         loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
 
         # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
-        if pool.followed.next_pass.stream_parts is not None:
-            pool.seeking = SeekingInit(loader.worker_init_fn, pool.followed.next_pass.stream_parts)
-            loader_view = _View(loader_view, worker_init_fn=pool.seeking)
+        if pool.loader_record.next_pass.stream_parts is not None:
+            pool.seeking_init_fn = SeekingInit(loader.worker_init_fn, pool.loader_record.next_pass.stream_parts)
+            loader_view = _View(loader_view, worker_init_fn=pool.seeking_init_fn)
         return loader_view
 
     def _create_worker(self, context: Any, iterator: Any, loader: Any, /, *args: Any, **options: Any) -> Any:
@@ -104,12 +104,12 @@ class PoolFollower:
         """Tell the pool that its iterator is about to ask the sampler for the indices of a batch."""
         if (pool := self._pools.get(iterator)) is not None:
             # The pass of `_start_idle_workers` must load no batch. With `is_empty`, its sampler seems exhausted.
-            record.is_empty = pool.followed.next_pass.only_starts_workers
+            record.is_empty = pool.loader_record.next_pass.only_starts_workers
             pool.before_request(iterator)
             # A resume at batch 10 drops 10 batches from the sampler. torch deals out batches to its workers in turn, so
             # the pool advances to the worker that would load batch 10, and sends each worker its saved generators.
-            if record.skip:
-                pool.skip_batches(iterator, record.skip)
+            if record.batches_to_skip:
+                pool.skip_batches(iterator, record.batches_to_skip)
 
     def request(self, iterator: Any, _record: PassRecord, indices: Any) -> Any:
         """Tell the pool which indices the sampler has returned."""
@@ -153,8 +153,8 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
     The loop's parameters change with torch's version, so its `arguments` are recognized by their values.
     """
     # A saved seed replaces the one that torch has just drawn. It comes from a resume's plan, or else from `start`.
-    plan = pool.followed.next_pass.plan
-    saved_seed = pool.followed.next_pass.seed if plan is None else plan.mark.seed
+    plan = pool.loader_record.next_pass.plan
+    saved_seed = pool.loader_record.next_pass.seed if plan is None else plan.mark.seed
     pool.seed = iterator._base_seed if saved_seed is None else saved_seed
     (seed_at,) = (index for index, argument in enumerate(arguments) if argument is iterator._base_seed)
     arguments[seed_at] = pool.seed
@@ -162,7 +162,7 @@ def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, argumen
     answers = iterator._worker_result_queue
     # The queue of requests (batches of indices) is the only other argument of the same type as the queue of answers.
     (requests,) = (argument for argument in arguments if type(argument) is type(answers) and argument is not answers)
-    setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking)
+    setup = Setup(pool.address, requests, answers, loader.collate_fn, loader.worker_init_fn, pool.seeking_init_fn)
 
     # zrun's hooks for SIGTERM and for stack dumps recognize a loader's worker by the name of its target. The `partial`
     # only provides a new object that can take the name of torch's loop.
@@ -206,4 +206,4 @@ def note_seeded(iterator: Any) -> None:
     """Call when an iterator sends a seed along with its indices."""
     with _follower.guard:
         if (pool := _follower.pool_of(iterator)) is not None:
-            pool.followed.seeded = True
+            pool.loader_record.is_seeded_per_batch = True

@@ -165,7 +165,7 @@ class _ReportingWorker:
             else:
                 break
 
-        if self._state.states is None:  # the first request, or the first after a Restore
+        if self._state.generator_states is None:  # the first request, or the first after a Restore
             self._guarded(self._state.take_initial_states)
         is_for_batch = isinstance(request, tuple)
         if is_for_batch and self._wants_stream_state:
@@ -197,7 +197,7 @@ class _ReportingWorker:
         report = Report(
             self._state.info.id,
             number,
-            self._state.initial,
+            self._state.initial_generator_states,
             changed,
             self._problem,
             busy_s,
@@ -207,7 +207,7 @@ class _ReportingWorker:
 
         self._stream_state = None
         self._state.changed_counters = []
-        self._state.initial = None
+        self._state.initial_generator_states = None
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
     def _guarded(self, action: Callable[[], Any]) -> Any:
@@ -224,7 +224,7 @@ class _ReportingWorker:
     # Restoring
 
     def _queue_restore(self, restore: Restore) -> None:
-        self._state.states = None
+        self._state.generator_states = None
         self._state.drawn_before_restore = restore.drawn
         self._restore_steps.append(partial(self._probe, restore))
         self._restore_steps.append(partial(self._set_generators, restore))

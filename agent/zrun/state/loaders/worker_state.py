@@ -22,13 +22,13 @@ class LoaderWorkerState:
         """torch's WorkerInfo. The caller sets it once torch's loop has started."""
         self.data: WorkerData | None = None
         """Follows this worker's copy of the dataset: a stream's state_dict(), and attributes that change."""
-        self.states: States | None = None
+        self.generator_states: States | None = None
         """The generators' states as of the last answer. None at the start, and after a restore."""
         self.drawn_before_restore: frozenset[str] = frozenset()
         """The names of the generators that had been used by the time of the restored save."""
 
         # The caller sends these two with its next report, and then clears them.
-        self.initial: States | None = None
+        self.initial_generator_states: States | None = None
         self.changed_counters: list[str] = []
 
         self._collate_fn = collate_fn
@@ -40,8 +40,8 @@ class LoaderWorkerState:
     def take_initial_states(self) -> None:
         self._find_generators()
         self.data = self.data or WorkerData(self.info, self._seeking, self._generators)
-        self.states = self._read_generators()
-        self.initial = self.states
+        self.generator_states = self._read_generators()
+        self.initial_generator_states = self.generator_states
 
     def collect_changes(self) -> States:
         """Return the new states of the generators that have changed since the previous answer."""
@@ -52,16 +52,16 @@ class LoaderWorkerState:
             self._find_generators()
             self.changed_counters = self.data.changed_counters()
 
-        before = self.states or {}
-        self.states = self._read_generators()
-        changed = {name: state for name, state in self.states.items() if state != before.get(name)}
-        self.data.drawn.update(changed)
+        before = self.generator_states or {}
+        self.generator_states = self._read_generators()
+        changed = {name: state for name, state in self.generator_states.items() if state != before.get(name)}
+        self.data.used_generator_names.update(changed)
         return changed
 
     def take_stream_state(self) -> TakenState:
         assert self.data is not None
         # A stream's state includes the generators that have been drawn from, in this worker or in the one it resumes.
-        self.data.drawn |= self.drawn_before_restore
+        self.data.used_generator_names |= self.drawn_before_restore
         return self.data.take_state(self._read_generators())
 
     def missing_generators(self, names: frozenset[str]) -> list[str]:

@@ -18,7 +18,7 @@ from torch.utils.data import Dataset, IterableDataset
 
 from zrun.core.errors import CheckpointError
 from zrun.state.data.object_access import attributes_of, dict_of, set_attribute
-from zrun.state.data.sampler_state import has_state_dict, is_plain_data, signature_of, updated
+from zrun.state.data.sampler_state import has_state_dict, is_plain_data, overwrite_or_replace, signature_of
 from zrun.state.marks import packing
 from zrun.watch.objects.digests import SCALARS, sampled_digest, version_of
 
@@ -70,7 +70,7 @@ class DatasetAttributes:
 
     def __init__(self, dataset: Any) -> None:
         self.is_stream = isinstance(dataset, IterableDataset)
-        self.missing: list[str] = []
+        self.unsaved_attributes: list[str] = []
         """The data attributes that the last call of `changes` has left out."""
         self._datasets = nested_datasets(dataset)
         self._changed: list[_Key] | None = []
@@ -100,7 +100,7 @@ class DatasetAttributes:
         attributes = self._attributes().items()
         changed = {key: value for key, value in attributes if _signature(value) != self._signatures.get(key)}
         if all(map(_is_restorable, changed.values())):
-            self.missing = []
+            self.unsaved_attributes = []
             self._changed = list(changed)
             return deepcopy(changed)
 
@@ -108,7 +108,7 @@ class DatasetAttributes:
         # A stream with its own state_dict() is saved through that, so nothing of it counts as missing.
         if not _restores_itself(self._datasets[0]):
             keys = [key for key, value in changed.items() if is_plain_data(value)]
-            self.missing = [self._full_name(number, name) for number, name in keys]
+            self.unsaved_attributes = [self._full_name(number, name) for number, name in keys]
         return None
 
     def changes_before_read(self) -> Changes | None:
@@ -143,7 +143,7 @@ class DatasetAttributes:
             for number, name, value in packing.unpack(packed):
                 if number < len(self._datasets):
                     self._set(number, name, value)
-            # Called to update `_changed` and `missing`.
+            # Called to update `_changed` and `unsaved_attributes`.
             self.changes()
 
     def names_in(self, packed: str) -> list[str]:
@@ -156,8 +156,8 @@ class DatasetAttributes:
 
     def _set(self, number: int, name: str, value: Any) -> None:
         dataset = self._datasets[number]
-        # `updated` overwrites a container or tensor in place, since the script may hold another reference to it.
-        set_attribute(dataset, name, updated(attributes_of(dataset).get(name), value))
+        # `overwrite_or_replace` overwrites a container or tensor in place, since the script may hold another reference to it.
+        set_attribute(dataset, name, overwrite_or_replace(attributes_of(dataset).get(name), value))
 
 
 def pack(changes: Mapping[_Key, Any] | None) -> str | None:

@@ -45,7 +45,7 @@ class SeekingInit:
                 # The owner is the object with the state_dict(): the dataset, or the one inside Accelerate's wrapper.
                 state = StreamState(stream_state.find_owner(info.dataset), stream_state.DATASET_MIB)
                 state.load(part)
-                state.loaded()  # notes which attributes the load has changed
+                state.note_loaded_attributes()  # notes which attributes the load has changed
                 self.restored = (state, part)
 
 
@@ -56,7 +56,7 @@ class WorkerData:
     """
 
     def __init__(self, info: Any, seeking: SeekingInit | None, generators: Mapping[str, Any]) -> None:
-        self.drawn: set[str] = set()
+        self.used_generator_names: set[str] = set()
         """The names of the generators that the worker has drawn from. worker_state.py adds to them."""
         self._info = info
         self._state: StreamState | None = None
@@ -65,14 +65,16 @@ class WorkerData:
 
         if seeking is not None and seeking.restored is not None:
             self._state, part = seeking.restored
-            self.drawn = stream_state.restore_generators(part, generators)
+            self.used_generator_names = stream_state.restore_generators(part, generators)
         elif isinstance(info.dataset, IterableDataset) and (owner := stream_state.find_owner(info.dataset)) is not None:
             self._state = StreamState(owner, stream_state.DATASET_MIB)
 
     def take_state(self, generators: States) -> TakenState:
         """Return this worker's part of a mark. It omits unused generators, which a new worker has in the same state."""
         assert self._state is not None
-        taken = self._state.take({name: state for name, state in generators.items() if name in self.drawn})
+        taken = self._state.take(
+            {name: state for name, state in generators.items() if name in self.used_generator_names}
+        )
         if taken.part is not None:
             taken.part["worker"] = self._info.id
         return taken

@@ -133,7 +133,7 @@ class StreamState:
         self._baseline = self._attributes()
         self._owner.load_state_dict(packing.unpack(part["state"]))
 
-    def loaded(self) -> None:
+    def note_loaded_attributes(self) -> None:
         """Note what the load has changed. A loader may pass the state on to its dataset only in `__iter__`."""
         self._before_load = {key: self._baseline.get(key, _ABSENT) for key in self._changes()}
         self._baseline = self._attributes()

@@ -20,17 +20,17 @@ class BaseModelWait:
     """Tells MemoryTier whether to wait. It may do so only if zrun chooses the steps, with `memory_every: auto`."""
 
     def __init__(self, frozen: FrozenTensors | None, cadence: MemoryCadence, context: RankContext) -> None:
-        self.unsettled = frozen
+        self.tensors_being_compared = frozen
         """The frozen weights while they are being compared with their files, and then None."""
         self._cadence = cadence
         self._context = context
 
-    def postpones(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
+    def should_postpone_snapshot(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Return whether to do without this snapshot, because a later one can omit the base model. Collective."""
-        if self.unsettled is None:
+        if self.tensors_being_compared is None:
             return False
-        if self.unsettled.is_settled():
-            self.unsettled = None
+        if self.tensors_being_compared.is_settled():
+            self.tensors_being_compared = None
             return False
         # Until the first snapshot, a fault loses all new steps, so that one waits only for FIRST_DELAY_S.
         if self._cadence.is_first_late(step, measured, FIRST_DELAY_S):

@@ -65,7 +65,7 @@ class MemoryCadence:
     `every` is "auto", a number of steps ("50") or of seconds ("30.0s"). The attempt starts after the step `resumed`.
 
     The caller asks `due` after each step. If so, the ranks exchange their Measurements and ask `allows`. They then call
-    `taken`, or `postponed` if something else prevents the snapshot. Each of these three may move `next_at`.
+    `schedule_after_snapshot`, or `schedule_retry` if something else prevents the snapshot. Each of these three may move `next_try_step`.
 
     Under "auto":
 
@@ -81,9 +81,9 @@ class MemoryCadence:
         self._nodes = nodes
 
         self._costs: deque[float] = deque(maxlen=_REMEMBERED_COSTS)
-        self.next_at = max(1, resumed)
+        self.next_try_step = max(1, resumed)
         """The step of the next periodic try."""
-        self._earliest = self.next_at
+        self._earliest = self.next_try_step
         """The first step that has no snapshot yet."""
         self._retry_steps = 1
         """By how many steps the next postponement puts a snapshot off."""
@@ -112,7 +112,7 @@ class MemoryCadence:
         `checkpoint` says that the step is also saved to disk. That needs a copy of the state anyway, so under "auto"
         it is made as a snapshot, even if none is due.
         """
-        return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_at)
+        return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_try_step)
 
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether the mirrors, the slot and the account allow a snapshot of `step`. If not, schedule the next try."""
@@ -121,18 +121,18 @@ class MemoryCadence:
         # A periodic snapshot waits while the previous one is being sent to another node.
         has_previous = measured.cost_s is not None
         if measured.mirror_wait_s and has_previous and occasion is Occasion.PERIODIC:
-            self.next_at = max(self.next_at, step + math.ceil(measured.mirror_wait_s / measured.step_s))
+            self.next_try_step = max(self.next_try_step, step + math.ceil(measured.mirror_wait_s / measured.step_s))
             return False
 
         if self._every != "auto":
             return True
         if self._awaits_slot(step, measured, occasion):
-            self.postponed(step, measured)
+            self.schedule_retry(step, measured)
             return False
 
         wait_s = self._wait_s(measured, occasion)
         if wait_s > 0:
-            self.next_at = max(self.next_at, step + steps_in(wait_s, step - self._resumed, measured))
+            self.next_try_step = max(self.next_try_step, step + steps_in(wait_s, step - self._resumed, measured))
         return wait_s <= 0
 
     def observe(self, step: int, measured: Measurements) -> None:
@@ -176,12 +176,12 @@ class MemoryCadence:
 
     # When to try the next one
 
-    def postponed(self, step: int, measured: Measurements) -> None:
+    def schedule_retry(self, step: int, measured: Measurements) -> None:
         """No snapshot was possible at `step`. Retry at growing intervals, because each try synchronizes the device."""
-        self.next_at = step + max(1, min(self._retry_steps, int(_RETRY_S / measured.step_s)))
+        self.next_try_step = step + max(1, min(self._retry_steps, int(_RETRY_S / measured.step_s)))
         self._retry_steps = min(2 * self._retry_steps, MAX_INTERVAL_STEPS)
 
-    def taken(self, step: int, measured: Measurements) -> None:
+    def schedule_after_snapshot(self, step: int, measured: Measurements) -> None:
         """Schedule the snapshot that follows the one of `step`."""
         self._retry_steps = 1
         if self._taken_step is not None:
@@ -194,7 +194,7 @@ class MemoryCadence:
             self._account.begin_free_snapshot(measured)
 
         self._earliest = step + 1
-        self.next_at = step + self._steps_until_next(step, measured)
+        self.next_try_step = step + self._steps_until_next(step, measured)
 
     def _steps_until_next(self, step: int, measured: Measurements) -> int:
         steps = 1

@@ -24,7 +24,7 @@ class SnapshotExchange:
     keeps its own costs as *uncharged* at first. Say that a snapshot has paused rank 0 for 0.3 s and rank 1 for 0.5 s.
     At the next meeting at which both are ready, each adds 0.5 s to the total, and sets its uncharged time to zero.
 
-    Call `step_done` after each step. For a snapshot, call `await_devices` and `meet`, and then copy inside `pause`.
+    Call `step_done` after each step. For a snapshot, call `await_devices` and `exchange_measurements`, and then copy inside `timed_pause`.
     """
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
@@ -65,7 +65,7 @@ class SnapshotExchange:
         self._lost_lead_s += time.perf_counter() - started
 
     @contextmanager
-    def pause(self) -> Iterator[None]:
+    def timed_pause(self) -> Iterator[None]:
         """Surround work that holds up the training, and count its time as a cost of the snapshots."""
         started = time.perf_counter()
         yield
@@ -73,7 +73,7 @@ class SnapshotExchange:
         self._uncharged_pauses_s += self._continued_at - started
         self._steps_timed_from += self._continued_at - started  # it is no part of a step
 
-    def meet(
+    def exchange_measurements(
         self,
         snapshots: Snapshots,
         step: int,
@@ -97,9 +97,11 @@ class SnapshotExchange:
 
         """
         started = time.perf_counter()
-        is_sealing = snapshots.sealing  # a thread is still adding the previous snapshot's digests
+        is_sealing = snapshots.is_sealing  # a thread is still adding the previous snapshot's digests
         previous = snapshots.pending
-        lent_newer, lent_older = snapshots.lent()  # whether a checkpoint is being written from each of the two slots
+        lent_newer, lent_older = (
+            snapshots.slots_being_read()
+        )  # whether a checkpoint is being written from each of the two slots
         if step > self._timed_from_step:
             self._step_s = (started - self._steps_timed_from) / (step - self._timed_from_step)
 
@@ -124,12 +126,12 @@ class SnapshotExchange:
             mirror_wait_s=mirror_wait_s,
             snapshot_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
             overlapped_s=previous.overlapped_s if previous is not None else 0.0,
-            torn=previous is not None and previous.torn,  # an overlapped copy had to be discarded
+            torn=previous is not None and previous.was_overlap_discarded,  # an overlapped copy had to be discarded
             bytes=previous.bytes * self._node_ranks if previous is not None else 0,
             # The shortest time is wanted here, since only the last rank to arrive has not waited for the others.
             negated_meeting_s=-self._last_meeting_s,
         )
-        worst = RankReadings(*self._consensus.largest(readings))
+        worst = RankReadings(*self._consensus.all_reduce_max(readings))
 
         self._continued_at = time.perf_counter()
         self._last_meeting_s = self._continued_at - started

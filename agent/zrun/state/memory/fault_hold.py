@@ -30,7 +30,7 @@ class FaultHold:
         Pollers are called between steps (`at_boundary`) and on the watcher thread. This one acts only on that thread,
         because the training thread may be stuck in a collective.
         """
-        if at_boundary or self.is_copying or self._snapshots.sealing:
+        if at_boundary or self.is_copying or self._snapshots.is_sealing:
             return
         request = self._context.stop_request()
         if request is not None and request.kind is StopKind.HOLD:

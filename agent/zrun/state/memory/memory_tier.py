@@ -71,8 +71,8 @@ def open_memory_tier(
         return NoMemoryTier()
     ranks = this_node(origin.world_size).ranks
     files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
-    # `numbers` gathers one number from each rank. If any rank has no files for its slots, none takes snapshots.
-    if not all(checkpoints.consensus.numbers(int(origin.rank in files))):
+    # `gather_integers` gathers one number from each rank. If any rank has no files for its slots, none takes snapshots.
+    if not all(checkpoints.consensus.gather_integers(int(origin.rank in files))):
         return NoMemoryTier()
     return MemoryTier(
         context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory, frozen=frozen
@@ -203,8 +203,8 @@ class MemoryTier:
                 self._postpone_for_save(step, measured)
                 return
             self._postponed_at = None
-            if self._base_model_wait.postpones(step, measured, occasion):
-                self._cadence.postponed(step, measured)
+            if self._base_model_wait.should_postpone_snapshot(step, measured, occasion):
+                self._cadence.schedule_retry(step, measured)
                 return
             # The cadence declines if the snapshot cannot be afforded yet, its slot is still being prepared, or the
             # previous one is still being mirrored.
@@ -213,7 +213,11 @@ class MemoryTier:
 
             self._fault_hold.is_copying = True
             try:
-                with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
+                with (
+                    in_phase(self._context, Phase.SAVE),
+                    self._context.counting_as_overhead(),
+                    self._exchange.timed_pause(),
+                ):
                     self._capture_and_copy(progress, measured, occasion)
             finally:
                 self._fault_hold.is_copying = False
@@ -227,24 +231,28 @@ class MemoryTier:
 
         # If the previous snapshot is still being sealed, wait for it, unless this one may as well come a step later.
         can_come_later = occasion is Occasion.PERIODIC and self._context.settings.memory_every == "auto"
-        if snapshots.sealing and not can_come_later:
-            with in_phase(self._context, Phase.SAVE), self._context.own_work(), self._exchange.pause():
+        if snapshots.is_sealing and not can_come_later:
+            with (
+                in_phase(self._context, Phase.SAVE),
+                self._context.counting_as_overhead(),
+                self._exchange.timed_pause(),
+            ):
                 snapshots.wait()
         if occasion is Occasion.NEEDED:
             self._preparation.wait_briefly()
 
         heartbeat = self._context.heartbeat
-        readiness = self._exchange.meet(
+        readiness = self._exchange.exchange_measurements(
             snapshots,
             step,
             accumulating=accumulating,
             device_s=self._overlap.cost_s(),
-            last_step=heartbeat.total() if heartbeat is not None else 0,
+            last_step=heartbeat.total_steps() if heartbeat is not None else 0,
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
             slot=self._preparation.state,
         )
         # `pending` is the previous snapshot. It is torn if a tensor changed while it was copied during a step.
-        if snapshots.pending is not None and snapshots.pending.torn:
+        if snapshots.pending is not None and snapshots.pending.was_overlap_discarded:
             self._overlap.give_up(snapshots.pending.error)
         elif snapshots.pending is not None and snapshots.pending.error:
             self._warn_once(snapshots.pending.error)
@@ -264,7 +272,7 @@ class MemoryTier:
             state = self._captured = checkpoints.capture(self._train_state, progress)
         except CheckpointError as error:  # the same on every rank
             # Schedule the next try as after a snapshot, so that the failure does not recur at every step.
-            cadence.taken(progress.step, measured)
+            cadence.schedule_after_snapshot(progress.step, measured)
             if checkpoints.consensus.rank == 0:
                 self._warn_once(str(error))
             return
@@ -279,14 +287,14 @@ class MemoryTier:
             if not cadence.allows(progress.step, replace(measured, slot=slowest_slot), occasion):
                 return
 
-        cadence.taken(progress.step, measured)
+        cadence.schedule_after_snapshot(progress.step, measured)
         # Pin the next slot only if its size is final, and the training lasts long enough to gain from faster copies.
-        pins = self._base_model_wait.unsettled is None and cadence.pinning_pays(measured)
+        pins = self._base_model_wait.tensors_being_compared is None and cadence.pinning_pays(measured)
         self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         """Return the frozen shards that the snapshot leaves out."""
-        return self._frozen.omitted_in_memory(self._snapshots.held(state)) if self._frozen is not None else {}
+        return self._frozen.omitted_in_memory(self._snapshots.own_shards(state)) if self._frozen is not None else {}
 
     def _prepare_first_slot(self, state: CapturedState, find_omitted: Callable[[], Mapping[int, str]]) -> SlotState:
         """Begin to allocate the slot of the first snapshot, or of one after a failure. Collective.
@@ -295,10 +303,10 @@ class MemoryTier:
         size. Return how far the slowest rank has got.
         """
         self._guard.wrap(lambda: self._allocate_slot(state, find_omitted()))()
-        return SlotState(max(self._checkpoints.consensus.numbers(int(self._preparation.state))))
+        return SlotState(max(self._checkpoints.consensus.gather_integers(int(self._preparation.state))))
 
     def _allocate_slot(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
-        self._preparation.stop()
+        self._preparation.cancel_and_wait()
         try:
             slot = self._snapshots.prepare(state, omitted)
         except (CheckpointError, OSError) as error:
@@ -310,7 +318,7 @@ class MemoryTier:
 
     def _copy(self, state: CapturedState, omitted: Mapping[int, str], *, pins: bool) -> None:
         """Take the snapshot, and begin to prepare the slot of the next."""
-        self._preparation.stop()
+        self._preparation.cancel_and_wait()
         try:
             snapshot = self._snapshots.take(state, self._overlap.prepare(self._device), omitted)
         except (CheckpointError, OSError, MemoryError) as error:
@@ -323,7 +331,7 @@ class MemoryTier:
         if snapshot.setup_s < _ALLOCATING_S:
             self._overlap.begin_timing()
         if self._context.heartbeat is not None:
-            self._context.heartbeat.copied(snapshot.step, snapshot.bytes)
+            self._context.heartbeat.record_snapshot(snapshot.step, snapshot.bytes)
         with suppress(CheckpointError, OSError):  # the next snapshot tries again, and reports it
             self._preparation.start(self._snapshots.prepare_other(state, omitted), self._device if pins else None)
 
@@ -345,24 +353,24 @@ class MemoryTier:
 
         No save may be in flight.
         """
-        self._snapshots.lent()  # called for its effect: it takes back the slot of a save that has ended
+        self._snapshots.slots_being_read()  # called for its effect: it takes back the slot of a save that has ended
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
             self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
         self._overlap.cancel_timing()  # the save's time would count as the snapshot's cost
         if self._captured is None or not self._lends_to_saves:
             return self._captured, None
         # The slot stays lent as long as the function returns True, that is while the save is running.
-        return self._captured, self._snapshots.lend(progress.step, lambda: not self._checkpoints.wait(0))
+        return self._captured, self._snapshots.lend_to_checkpoint(progress.step, lambda: not self._checkpoints.wait(0))
 
     def _postpone_for_save(self, step: int, measured: Measurements) -> None:
         """Put the snapshot off while a save reads its slot. If that lasts long, warn and try to stop lending."""
-        self._cadence.postponed(step, measured)
+        self._cadence.schedule_retry(step, measured)
         self._postponed_at = self._postponed_at or time.perf_counter()
         if time.perf_counter() - self._postponed_at > _MAX_POSTPONED_S:
             if measured.node_bytes <= staging_limit():  # there is memory for a save's own copy
                 self._lends_to_saves = False
             if self._checkpoints.consensus.rank == 0:
-                reason = f"the save of step {self._checkpoints.in_flight} is slow, and still uses that memory"
+                reason = f"the save of step {self._checkpoints.in_flight_step} is slow, and still uses that memory"
                 self._warn_once(reason, kind="delay")
 
     # Giving up the slots
@@ -372,7 +380,7 @@ class MemoryTier:
         with in_phase(self._context, Phase.SAVE):
             self._checkpoints.wait()  # it may be reading a slot
         with self._slots_lock:
-            self._preparation.stop()
+            self._preparation.cancel_and_wait()
             self._snapshots.discard(step)
 
     def leave(self) -> None:
@@ -388,7 +396,7 @@ class MemoryTier:
         with self._slots_lock:
             self._slots_allocated = False
             self._captured = None
-            self._preparation.stop()
+            self._preparation.cancel_and_wait()
             self._snapshots.release()
         self._close()
         self._context.remove_poller(self._free_if_wanted_back)
@@ -411,12 +419,12 @@ class MemoryTier:
 
     def _free_slots(self) -> None:
         with self._slots_lock:
-            if self._slots_allocated and self._captured is None and not any(self._snapshots.lent()):
+            if self._slots_allocated and self._captured is None and not any(self._snapshots.slots_being_read()):
                 self._slots_allocated = False
-                self._preparation.stop()
+                self._preparation.cancel_and_wait()
                 self._snapshots.free()
                 if self._context.heartbeat is not None:
-                    self._context.heartbeat.forget_copy()
+                    self._context.heartbeat.forget_snapshot()
 
 
 class NoMemoryTier:

@@ -63,7 +63,7 @@ class SnapshotOverlap:
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
-        """Create the side stream, and hook the optimizers so that each update first waits for it (`fence`)."""
+        """Create the side stream, and hook the optimizers so that each update first waits for it (`order_after_copy`)."""
         if (patches := acquire(_FEATURE)) is None:
             return  # this hook is switched off
 
@@ -71,7 +71,7 @@ class SnapshotOverlap:
         if (stream := SideStream(device)).can_verify():
             self._stream = stream
             self._patches = patches
-            patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.fence()), after_closure=True)
+            patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.order_after_copy()), after_closure=True)
         else:
             switch_off(_FEATURE, "the device's checksums differ from the host's")
 

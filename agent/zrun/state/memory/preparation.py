@@ -28,7 +28,7 @@ class SlotPreparation:
     Both happen in pieces and leave the slot's content alone. So the thread can stop at any time, and a later one
     continues its work. `Slot.reserve` allocates whatever is missing, and a piece that is not pinned is only slower.
 
-    Call `stop` before a slot is written, resized or freed.
+    Call `cancel_and_wait` before a slot is written, resized or freed.
     """
 
     def __init__(self, node_ranks: int, warn: Callable[[str], None]) -> None:
@@ -47,7 +47,7 @@ class SlotPreparation:
 
     def start(self, slot: Slot, pin_for: torch.device | None = None) -> None:
         """Begin to allocate a mapped slot, and to pin it if a device is given, unless nothing is left to do."""
-        self.stop()
+        self.cancel_and_wait()
         if slot.is_allocated and (pin_for is None or not slot.can_pin):
             return
 
@@ -65,7 +65,7 @@ class SlotPreparation:
         """Have the thread end after its current piece."""
         self._cancelled.set()
 
-    def stop(self) -> None:
+    def cancel_and_wait(self) -> None:
         """Cancel the thread, and wait for it."""
         if self._thread is not None:
             self.cancel()

@@ -60,7 +60,7 @@ class Readiness(NamedTuple):
 
     ready: bool
     slot_lent: bool
-    measured: Measurements
+    worst_measurements: Measurements
 
 
 class Spending:
@@ -105,7 +105,7 @@ class AgreedCosts:
             ready=not worst.not_ready,
             # If any rank has not sealed the newer slot, that slot is written again. Otherwise the older one is.
             slot_lent=bool(worst.lent_newer if worst.unsealed else worst.lent_older),
-            measured=Measurements(
+            worst_measurements=Measurements(
                 step_s=worst.step_s,
                 cost_s=None if worst.unsealed else self._last_snapshot_s,
                 node_bytes=worst.bytes,

@@ -13,7 +13,7 @@ from typing import Any, Final
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
 from zrun.core.hooks.patches import is_on
-from zrun.state.data.loader_parts import layers, length_of, unwrap
+from zrun.state.data.loader_parts import length_of, unwrap, wrapper_chain_of
 from zrun.state.resize.arithmetic import Batching
 from zrun.watch.rank.context import current_rank
 
@@ -107,7 +107,7 @@ def needs_same_ranks(loader: Any) -> bool:
 
 def _find_data_loader(loader: Any) -> Any:
     """Return the DataLoader inside the loader's wrappers, or None if this is another kind of iterable."""
-    if layers(loader) and isinstance(unwrap(loader), DataLoader):
+    if wrapper_chain_of(loader) and isinstance(unwrap(loader), DataLoader):
         return unwrap(loader)
     return None
 
@@ -115,7 +115,7 @@ def _find_data_loader(loader: Any) -> Any:
 def find_accelerate_dealer(loader: Any) -> Any:
     """Return the DataLoaderDispatcher, BatchSamplerShard or IterableDatasetShard, or None."""
     data_loader = unwrap(loader)
-    for part in (layers(loader)[-1], data_loader.batch_sampler, data_loader.dataset):
+    for part in (wrapper_chain_of(loader)[-1], data_loader.batch_sampler, data_loader.dataset):
         if type(part).__module__ == "accelerate.data_loader" and "split_batches" in vars(part):
             return part
     return None

@@ -98,7 +98,7 @@ class Resizer:
         """Adapt the order and the schedules. `planned_steps` is the training's length as the script computes it."""
         # `protection` is the rank's report of what a restart could rely on. Add whether the data can be resumed only
         # with the same ranks, and mark the report for sending.
-        protection = training_of(self._rank).protection
+        protection = training_of(self._rank).protection_reporter
         protection.has_split_stream = any(map(dealing.needs_same_ranks, loaders))
         protection.is_due = True
         if self.saved is None:
@@ -166,7 +166,7 @@ class Resizer:
                 message += f"; the last step is {position.limit + position.shift}"
             self._rank.say(message)
             if old.counts_samples and new.counts_samples:
-                training_of(self._rank).protection.global_batches = [old.global_batch, new.global_batch]
+                training_of(self._rank).protection_reporter.global_batches = [old.global_batch, new.global_batch]
 
         if max_repeats:
             self._rank.report_risk(

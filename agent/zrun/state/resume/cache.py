@@ -49,7 +49,7 @@ class Cache:
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. No method is
     collective.
 
-    The order of calls is `connect`, `training_begins`, then `admits` before and `save_ended` after each timed save, and
+    The order of calls is `connect`, `training_begins`, then `check_disk_room` before and `save_ended` after each timed save, and
     at last `training_ended`.
     """
 
@@ -63,7 +63,7 @@ class Cache:
             self._directory == default_directory and not sets_retention(settings) and settings.rollback_step is None
         )
         """Whether the checkpoints are a cache. Otherwise they are the user's, and none is deleted here."""
-        self._guard = Guard.calling(self._warn_of_error)
+        self._guard = Guard.with_error_handler(self._warn_of_error)
         self._contents = CacheContents(context, self._directory, self._guard, may_delete=self._enabled)
 
         # A timed checkpoint needs both enough free space by measurement and a disk that no write has found full.
@@ -92,8 +92,8 @@ class Cache:
         checkpoints.on_end = self.save_ended
         # Frozen tensors, which training does not change, may be stored once beside the checkpoints. That copy is
         # part of the cache too.
-        if self._enabled and checkpoints.frozen is not None:
-            checkpoints.frozen.treat_as_cache(
+        if self._enabled and checkpoints.frozen_save_policy is not None:
+            checkpoints.frozen_save_policy.treat_as_cache(
                 may_store=lambda: not self.was_full,
                 is_requested=lambda step: step in self._contents.requested_steps(),
             )
@@ -104,16 +104,16 @@ class Cache:
         room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
-        frozen = self._saver.checkpoints.frozen
-        self._needed_copies = space.Retention(keep_last).copies + _RESERVED_COPIES
+        frozen = self._saver.checkpoints.frozen_save_policy
+        self._needed_copies = space.Retention(keep_last).peak_checkpoint_count + _RESERVED_COPIES
         self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
     def _check_room(self, disk: space.Room) -> None:
-        """Take a new measurement, and warn if it rules out timed checkpoints. `disk.needed` is the size of one."""
-        self._checkpoint_bytes = disk.needed
+        """Take a new measurement, and warn if it rules out timed checkpoints. `disk.needed_bytes` is the size of one."""
+        self._checkpoint_bytes = disk.needed_bytes
         self._has_free_space = disk.fits(self._needed_copies)
-        if not self.admits():
-            lack = f"has {format_size(disk.free)} free and needs {format_size(disk.needed * self._needed_copies)}"
+        if not self.check_disk_room():
+            lack = f"has {format_size(disk.free_disk_bytes)} free and needs {format_size(disk.needed_bytes * self._needed_copies)}"
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
@@ -131,7 +131,7 @@ class Cache:
             self._enabled and is_shared and not self._is_fresh_and_unsaved and not sets_interval(self._context.settings)
         )
 
-    def admits(self) -> bool:
+    def check_disk_room(self) -> bool:
         """Examine the disk again, and return whether it has room for a timed checkpoint."""
         if self._enabled and self._context.rank == 0:
             self._full_disk.check_again(self._checkpoint_bytes, self._needed_copies)
@@ -140,7 +140,7 @@ class Cache:
             self._has_free_space = disk.fits(self._needed_copies)
         return self._has_free_space and not self.was_full
 
-    def requested(self, step: int) -> None:
+    def note_user_request(self, step: int) -> None:
         """Record that the user has asked for the checkpoint of `step`. The supervisor's own requests do not count."""
         if self._context.rank == 0 and extra_saves_of(self._context).take_request(step):
             self._contents.record(REQUESTED, step=step)
@@ -149,7 +149,7 @@ class Cache:
         """Check the room again, and delete what the save supersedes. Runs on the thread that has written it."""
         if self._context.rank != 0:
             return
-        training_continues = not training_of(self._context).stops.requested()
+        training_continues = not training_of(self._context).stop_handler.requested()
         had_room = self._has_free_space and not self.was_full
         if training_continues and had_room and outcome.saved is not None:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))

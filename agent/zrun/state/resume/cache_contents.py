@@ -84,4 +84,8 @@ class CacheContents:
 
 def _superseded(checkpoints: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     """Return the checkpoints that go if only the newest is kept, and no step is protected."""
-    return [fate.found for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps()) if not fate.keep]
+    return [
+        fate.checkpoint_info
+        for fate in apply_policy(checkpoints, RetentionPolicy(1), ProtectedSteps())
+        if not fate.keep
+    ]

@@ -30,7 +30,7 @@ class CachePolicy(DiskPolicy):
 
     def wants_timed_save(self) -> bool:
         """Return whether every rank finds room for a checkpoint. Collective."""
-        lacks_room = not self._sequence.cache.admits()
+        lacks_room = not self._sequence.cache.check_disk_room()
         return not self._sequence.open().on_any_rank(lacks_room)
 
     def has_room(self) -> bool:

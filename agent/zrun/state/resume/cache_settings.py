@@ -8,7 +8,7 @@ from dataclasses import replace
 from zrun.core.ipc.settings import RankSettings
 
 
-def frugal(settings: RankSettings) -> RankSettings:
+def with_cache_defaults(settings: RankSettings) -> RankSettings:
     """Replace the defaults, which suit a script without checkpoints of its own, by one timed checkpoint."""
     settings = replace(settings, resume="auto", save_initial=False, committed=None)
     if not sets_interval(settings):

@@ -99,7 +99,7 @@ class ManagedTraining(Saver):
     saves_state = True
 
     def __init__(self, checkpoints: FrameworkCheckpoints, world_size: int) -> None:
-        self.guard: Guard = Guard.calling(self._fail)
+        self.guard: Guard = Guard.with_error_handler(self._fail)
         """Also for the adapter's own code: an error on one rank switches the saving off on all."""
         self._framework_checkpoints = checkpoints
         self._context = current_rank()
@@ -119,7 +119,7 @@ class ManagedTraining(Saver):
         self.id = ""
         """Identifies this training across attempts."""
         self._offer = StateOffer(self._context, self._sequence, checkpoints)
-        """Knows whether this training resumes from zrun's newest state, which is then `accepted`."""
+        """Knows whether this training resumes from zrun's newest state, which is then `accepted_state`."""
         self._unclaimed_step: int | None = None
         """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
         self._errors = TrainingErrors(self._training, self._offer)
@@ -225,8 +225,8 @@ class ManagedTraining(Saver):
             CheckpointError: If the state cannot be restored. zrun then restarts the attempt.
 
         """
-        if self._offer.accepted is not None:
-            self._resume(self._offer.accepted, build)
+        if self._offer.accepted_state is not None:
+            self._resume(self._offer.accepted_state, build)
         elif self.active:
             with self.guard:
                 self._adopt(build, done)
@@ -301,14 +301,14 @@ class ManagedTraining(Saver):
             state = TrainState(parts.model, parts.optimizers, parts.schedulers, parts.scaler, parts.extras, streams)
             strategy = strategy_of(parts.model, parts.optimizers)
             self._attribute_state = parts.attribute_state
-            if self._offer.accepted is None:
+            if self._offer.accepted_state is None:
                 # A trial, which sets `unsavable_reason` if an attribute cannot be saved.
                 parts.attribute_state.state_dict()
                 problem = parts.attribute_state.unsavable_reason
         except Exception as error:
             problem = describe_error(error)
 
-        if problems := self._sequence.open().problems(problem):
+        if problems := self._sequence.open().gather_errors(problem):
             raise CheckpointError(next(iter(problems.values())))
         self._saver.attach(state)
         self._state = state
@@ -428,7 +428,7 @@ class ManagedTraining(Saver):
             self._saver.snapshot_now(last=False)
 
     def save_requested(self) -> None:
-        self._sequence.cache.requested(self._training.step)
+        self._sequence.cache.note_user_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:
         status = self._saver.save(request, last=last)
@@ -441,11 +441,11 @@ class ManagedTraining(Saver):
 
     # After the last step
 
-    def interrupted(self) -> bool:
+    def was_stop_requested(self) -> bool:
         """Return whether a stop was requested, so that a loop that has ended early may not be finished. Collective."""
         if self.active:
             with self.guard:
-                is_asked = self._training.stops.requested() or self._context.has_flag(Flag.TERM_SEEN)
+                is_asked = self._training.stop_handler.requested() or self._context.has_flag(Flag.TERM_SEEN)
                 return self._sequence.open().on_any_rank(is_asked)
         return False
 
@@ -458,7 +458,7 @@ class ManagedTraining(Saver):
                 self._end_last_step(step, position)
             self._saver.finish()
             # zrun's checkpoints may now be deleted, unless the job was stopped and will resume from them.
-            if not self.interrupted() and self._context.rank == 0:
+            if not self.was_stop_requested() and self._context.rank == 0:
                 with in_phase(self._context, Phase.SAVE):
                     self._sequence.cache.training_ended(
                         framework_saved=self._framework_checkpoints.newest_step() >= step

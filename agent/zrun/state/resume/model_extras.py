@@ -48,8 +48,8 @@ class ModelExtras:
         # There is state to restore, so the guard must not turn an error into a warning.
         self._models = models()
         try:
-            # `insist` retries a failed read once, and then raises UnreadableError, which ends the attempt.
-            saved = reads.insist(
+            # `read_or_fail_attempt` retries a failed read once, and then raises UnreadableError, which ends the attempt.
+            saved = reads.read_or_fail_attempt(
                 chosen.path, functools.partial(rank_files.read, chosen.path, saving_rank, digests[saving_rank])
             )
         except UnreadableError:

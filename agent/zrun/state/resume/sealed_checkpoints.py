@@ -56,7 +56,7 @@ class SealedCheckpoints(Saver):
 
     1. After that step, the callback asks `is_requested`, and gets True.
     2. It has the framework write a checkpoint, directly or through `save_for_request`.
-    3. It calls `saved`, as after any checkpoint of the framework. That writes the seal, and sets `_sealed_step` to 40.
+    3. It calls `seal_and_report`, as after any checkpoint of the framework. That writes the seal, and sets `_sealed_step` to 40.
     4. It calls `end_step`. At the safe point, the Training calls `save`, which only answers whether step 40 is sealed.
 
     `save_requested`, `save` and `on_any_rank` override Saver's methods, for the Training to call.
@@ -73,7 +73,7 @@ class SealedCheckpoints(Saver):
         self.consensus = Consensus(self.rank, self.world_size, lasting=True)
 
         self.seed = 0
-        self.derived = self.context.settings.rng == "derived"
+        self.uses_derived_seeds = self.context.settings.rng == "derived"
         """Whether zrun seeds each epoch and step."""
         script_kinds_of(self.context).add(Script.SEALED)
         self._seeder = get_seeder()
@@ -117,7 +117,7 @@ class SealedCheckpoints(Saver):
         self.seed = int(facts.get("seed", seed))
 
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
-        """Restore DDP's buckets, and return the `facts` that `saved` has put in the seal. Call after loading."""
+        """Restore DDP's buckets, and return the `facts` that `seal_and_report` has put in the seal. Call after loading."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
         self._restore_buckets(models, facts.get("arrivals", []))
         if chosen.seal is not None and chosen.seal.world_size != self.world_size:
@@ -148,7 +148,7 @@ class SealedCheckpoints(Saver):
         """
         self._model_extras.track(chosen, models)
 
-    def note(self, chosen: Selection, step: int, total: int | None) -> None:
+    def report_resume_step(self, chosen: Selection, step: int, total: int | None) -> None:
         """Report the resume step to the agent."""
         path = str(chosen.path) if chosen.path is not None else None
         source: dict[str, Any] = {"tier": "disk" if path else None, "checkpoint": path, "skipped": chosen.skipped}
@@ -163,7 +163,7 @@ class SealedCheckpoints(Saver):
 
     def begin_epoch(self, epoch: int, loader: Any = None) -> None:
         """Seed the epoch's shuffle, including Accelerate's generator if `loader` has one. Call before shuffling."""
-        if self.derived and self._seeder is not None:
+        if self.uses_derived_seeds and self._seeder is not None:
             self._seeder.begin_epoch(self.seed, epoch)
             generator = getattr(loader, "synchronized_generator", None)
             if generator is not None:
@@ -175,13 +175,13 @@ class SealedCheckpoints(Saver):
 
     def seed_step(self, step: int) -> None:
         """Seed the step. Call after reading its batch and before the forward pass."""
-        if self.derived:
+        if self.uses_derived_seeds:
             rng.seed_step(self.seed, self.rank, step)
 
     def end(self) -> None:
         """Stop seeding and tracking after the training loop."""
         if self._seeder is not None:
-            self._seeder.off()
+            self._seeder.stop_seeding()
         self._model_extras.forget_models()
         self._bucket_orders = []
         verifier_of(self.context).use_model(None)
@@ -220,16 +220,16 @@ class SealedCheckpoints(Saver):
     # Saves
 
     def save_for_request(self, adapter: SaveAdapter, step: int) -> None:
-        """Have the framework make an extra save, which ends in a call of `saved` unless it fails. Collective."""
+        """Have the framework make an extra save, which ends in a call of `seal_and_report` unless it fails. Collective."""
         outcome = save_extra(adapter, step, self.on_any_rank)
         if outcome.problem:
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)
 
     def barrier(self) -> None:
         """Wait for all ranks, by exchanging a number that nobody uses."""
-        self.consensus.numbers(0)
+        self.consensus.gather_integers(0)
 
-    def saved(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
+    def seal_and_report(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
         """Seal and report a checkpoint that all ranks have written.
 
         Args:
@@ -273,7 +273,9 @@ class SealedCheckpoints(Saver):
     def _write_seal(self, checkpoint: Path, step: int, facts: dict[str, Any]) -> Seal:
         job = env.get(env.JOB) or "local"
         attempt = self.context.attempt
-        return seal.close(checkpoint, job=job, attempt=attempt, step=step, world_size=self.world_size, facts=facts)
+        return seal.seal_checkpoint(
+            checkpoint, job=job, attempt=attempt, step=step, world_size=self.world_size, facts=facts
+        )
 
     def _report_unsealed(self, checkpoint: Path, step: int, errors: list[str]) -> None:
         text = "; ".join(errors)

@@ -64,8 +64,10 @@ def _from_rank_zero(consensus: Consensus, listings: Iterable[Iterable[Candidate]
 
 def _sealed_by_job(consensus: Consensus, paths: list[Path], job: str) -> set[Path]:
     """Return the checkpoints that no rank finds unsealed, or sealed by another job."""
-    # `insist` retries a failed read, and then raises UnreadableError.
-    foreign_here = [str(path) for path in paths if reads.insist(path, functools.partial(_is_foreign, path, job))]
+    # `read_or_fail_attempt` retries a failed read, and then raises UnreadableError.
+    foreign_here = [
+        str(path) for path in paths if reads.read_or_fail_attempt(path, functools.partial(_is_foreign, path, job))
+    ]
     foreign = {path for rank_paths in consensus.gather(foreign_here) for path in rank_paths}
     return {path for path in paths if str(path) not in foreign}
 
@@ -88,6 +90,6 @@ def _inspect(consensus: Consensus, find_defect: DefectCheck, candidate: Candidat
         return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
 
     own_defect = chooser.inspected_for_resume(check, candidate).defect  # runs `check`, and retries a failed read
-    problems = consensus.problems(own_defect)
+    problems = consensus.gather_errors(own_defect)
     defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
     return replace(candidate, defect=defect or None, seal=sealed)

@@ -31,7 +31,7 @@ class StateOffer:
     def __init__(self, context: RankContext, sequence: StateSequence, checkpoints: FrameworkCheckpoints) -> None:
         self.step = 0
         """The framework's step in the offered state, or 0 if none was offered."""
-        self.accepted: Saved | None = None
+        self.accepted_state: Saved | None = None
         """The state to restore. None if the training does not resume from zrun's state."""
         self._reason = NEWEST
         """Why the accepted state is preferred to the framework's checkpoint."""
@@ -95,9 +95,9 @@ class StateOffer:
         """Record that the offered state was chosen for this `reason`, and return its position."""
         assert self._sequence.newest is not None
         values = self._sequence.newest.run_state
-        self.accepted = Saved(values["step"], values["position"])
+        self.accepted_state = Saved(values["step"], values["position"])
         self._reason = reason
-        return self.accepted
+        return self.accepted_state
 
     def report_resume(self, step: int) -> None:
         """Announce the resume. The ordinary one, from the newest state, goes only to the log."""

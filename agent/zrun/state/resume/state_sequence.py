@@ -19,7 +19,7 @@ from zrun.restart.script_saves import hooks
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.cache import Cache
-from zrun.state.resume.cache_settings import frugal
+from zrun.state.resume.cache_settings import with_cache_defaults
 from zrun.state.saves.state_saver import StateSaver
 from zrun.watch.rank import tree
 from zrun.watch.rank.consensus import Consensus
@@ -47,7 +47,7 @@ class StateSequence:
 
     def __init__(self, context: RankContext) -> None:
         # The script has checkpoints of its own, so by default zrun keeps only one, which it writes on a timer.
-        self.settings = frugal(context.settings)
+        self.settings = with_cache_defaults(context.settings)
         self.saver = StateSaver(context, self)
         self.cache = Cache(context, self.saver)
         self.step = 0
@@ -66,7 +66,7 @@ class StateSequence:
             self._ranks = Consensus(context.rank, context.world_size)
             if (tracker := hooks.current()) is not None:
                 # zrun's own checkpoints must not be mistaken for saves of the script.
-                tracker.ignored.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
+                tracker.ignored_dirs.append(Path(env.get(env.CHECKPOINT_DIR)).resolve())
             # The state is empty until a training attaches its own.
             self.saver.open(TrainState(), context.rank, context.world_size, self.settings)
             self.cache.connect()

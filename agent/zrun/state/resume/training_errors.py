@@ -17,7 +17,7 @@ from zrun.watch.steps.training import Training
 
 
 class TrainingErrors:
-    """Judges the errors of one `train()` or `fit()` call. `offer.accepted` is the state it resumes from, if any."""
+    """Judges the errors of one `train()` or `fit()` call. `offer.accepted_state` is the state it resumes from, if any."""
 
     def __init__(self, training: Training, offer: StateOffer) -> None:
         self._training = training
@@ -43,7 +43,7 @@ class TrainingErrors:
             return
         has_stepped = self.restored_step is not None and self._training.step > self.restored_step
         with suppress(Exception):  # the error's own code may fail, and must not replace it
-            if self._offer.accepted is not None and not has_stepped:
-                failed_restores.record_error(self._offer.accepted.step, error, follows_restore=True)
+            if self._offer.accepted_state is not None and not has_stepped:
+                failed_restores.record_error(self._offer.accepted_state.step, error, follows_restore=True)
             else:
                 failed_restores.record_error(framework_step, error, follows_restore=False)

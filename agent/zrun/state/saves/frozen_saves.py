@@ -37,7 +37,7 @@ class FrozenSaves:
     """
 
     def __init__(self, context: RankContext, checkpoints: Checkpointer) -> None:
-        self._stops = training_of(context).stops
+        self._stops = training_of(context).stop_handler
         self._checkpoints = checkpoints
         self._is_cache = False
         self._may_store: Callable[[], bool] | None = None
@@ -52,7 +52,7 @@ class FrozenSaves:
     @property
     def spared_bytes(self) -> int:
         """After `begin`: by how much a timed checkpoint will be smaller than the state."""
-        frozen = self._checkpoints.frozen
+        frozen = self._checkpoints.frozen_tensors
         return frozen.bytes if frozen is not None and self._is_cache else 0
 
     def set_up(self, train_state: TrainState) -> None:
@@ -67,17 +67,17 @@ class FrozenSaves:
         `restored` says that zrun has loaded a state since `set_up`. `from_scratch` says that the tensors at `set_up`
         came only from code that a restarted script runs again.
         """
-        if (frozen := self._checkpoints.frozen) is not None:
+        if (frozen := self._checkpoints.frozen_tensors) is not None:
             frozen.begin(restored=restored, from_scratch=from_scratch)
 
     def step_done(self) -> None:
         """Write some more frozen tensors to the store, unless a stop's checkpoint is about to need the disk."""
-        if (frozen := self._checkpoints.frozen) is not None and not self._stops.requested():
+        if (frozen := self._checkpoints.frozen_tensors) is not None and not self._stops.requested():
             frozen.step_done()
 
     def plan(self, step: int) -> SavePlan:
         """Return how to save `step`. Rank 0 decides, because the ranks learn of a stop at different times."""
-        frozen = self._checkpoints.frozen
+        frozen = self._checkpoints.frozen_tensors
         if frozen is None:
             return COMPLETE
         consensus = self._checkpoints.consensus
@@ -93,7 +93,7 @@ class FrozenSaves:
     @property
     def for_snapshots(self) -> FrozenTensors | None:
         """The frozen tensors, if snapshots may omit some."""
-        return self._checkpoints.frozen if self._is_cache else None
+        return self._checkpoints.frozen_tensors if self._is_cache else None
 
     def note(self) -> FrozenNote | None:
         """Return what a snapshot needs to omit frozen tensors, if the job fails and it is written to disk."""

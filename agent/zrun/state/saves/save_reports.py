@@ -35,7 +35,7 @@ class SaveReports:
         self._waited_s = 0.0
         self._warning_ratio = _SLOW_RATIO
 
-    def success(self, outcome: SaveOutcome, saved: SaveResult) -> None:
+    def report_success(self, outcome: SaveOutcome, saved: SaveResult) -> None:
         """Report a checkpoint, and use its size to check the room for further ones. Call it on rank 0."""
         self._context.note(
             RankEventKind.CHECKPOINT,
@@ -45,7 +45,7 @@ class SaveReports:
             bytes=saved.bytes,
             seconds=saved.seconds,
             blocked_s=outcome.blocked_s,
-            pruned=saved.pruned,
+            pruned=saved.pruned_steps,
         )
 
         if self.retention_to_check is not None:
@@ -54,7 +54,7 @@ class SaveReports:
                 self.retention_to_check = None
                 self._context.warn(shortage)
 
-    def failure(self, step: int, error: CheckpointError) -> None:
+    def report_failure(self, step: int, error: CheckpointError) -> None:
         hint = f" ({error.hint})" if error.hint else ""
         self._context.note(
             RankEventKind.SAVE_FAILED,
@@ -65,7 +65,7 @@ class SaveReports:
         )
         self._context.print_warning(f"the save at step {step} failed; training continues: {error}{hint}")
 
-    def delay(self, saved: SaveResult | None, interval_s: float, waited_s: float) -> None:
+    def report_delay(self, saved: SaveResult | None, interval_s: float, waited_s: float) -> None:
         """Note that a save, due `interval_s` after the previous one began, has waited for that one to be `saved`.
 
         Warn about slow saves once, and again whenever they become 50% slower.
@@ -80,7 +80,7 @@ class SaveReports:
             f"the next one was due after {interval_s:.1f} s; training has waited {self._waited_s:.1f} s for saves"
         )
 
-    def divergence(self, diverged: list[Divergence]) -> None:
+    def report_divergence(self, diverged: list[Divergence]) -> None:
         """Report the first difference only: the difference spreads to other tensors as training continues."""
         if self._diverged:
             return
@@ -93,7 +93,7 @@ class SaveReports:
             "or skips gradient synchronization, and if there is none, test the hardware of these ranks",
         )
 
-    def misfit(self, misfits: list[str]) -> None:
+    def report_unrestorable_changes(self, misfits: list[str]) -> None:
         """Report the changes to the model's parameters that would keep a restarted script from loading a save."""
         if not self._training.uses_session:  # its audit reports this
             self._context.report_risk(

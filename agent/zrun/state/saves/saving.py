@@ -57,8 +57,8 @@ class CheckpointManager:
     """One rank's checkpoints in `directory`. The rank and world size are those of the default process group.
 
     A Checkpointer does the reading and writing. This class adds the policy: when a save is due, how failures count, and
-    what the agent is told. StateSaver calls `restore` or `adopt`, and then `initial`. After each step it asks `due`,
-    and if the ranks have `agreed`, calls `save` or `save_now`. `finish` or `abandon` ends the training.
+    what the agent is told. StateSaver calls `restore` or `adopt`, and then `save_initial_state`. After each step it asks `due`,
+    and if the ranks have `agree_to_save`, calls `save` or `save_now`. `finish` or `abandon` ends the training.
 
     One save goes through three steps, and only one is in flight at a time:
 
@@ -127,12 +127,12 @@ class CheckpointManager:
             keep_every_steps=settings.keep_every_steps,
             on_end=self._report_outcome,
             committed=settings.committed,
-            on_divergence=self._reports.divergence,
-            on_misfit=self._reports.misfit,
+            on_divergence=self._reports.report_divergence,
+            on_misfit=self._reports.report_unrestorable_changes,
             aborted=groups.aborted.is_set,
             finite_loss=recorder_of(context).finite_loss,
         )
-        self.frozen = FrozenSaves(context, self._checkpointer)
+        self.frozen_save_policy = FrozenSaves(context, self._checkpointer)
         """Decides whether a save may omit the frozen tensors, which training does not change."""
 
         if settings.rollback_step is not None and not self._training.has_restored:
@@ -152,7 +152,7 @@ class CheckpointManager:
             rank,
             clock=self._clock,
             checkpointer=self._checkpointer,
-            frozen=self.frozen,
+            frozen=self.frozen_save_policy,
             reports=self._reports,
         )
         self.due = self._schedule.due
@@ -195,7 +195,7 @@ class CheckpointManager:
         self._fingerprint = fingerprint
         self._schedule.total_steps = fingerprint.get("total_steps")
 
-        self.frozen.set_up(self._train_state)
+        self.frozen_save_policy.set_up(self._train_state)
         restored = self._load()
         if (progress := restored.progress) is not None:
             self._note_source(restored, progress.step)
@@ -203,7 +203,7 @@ class CheckpointManager:
             self._check_space(total, resumed=progress is not None)
 
         self.claim(progress.step if progress else 0)
-        self.frozen.begin(restored=progress is not None, from_scratch=True)
+        self.frozen_save_policy.begin(restored=progress is not None, from_scratch=True)
         return restored
 
     def _refuse_if_in_use(self) -> None:
@@ -239,11 +239,11 @@ class CheckpointManager:
 
     def _note_source(self, restored: RestoreResult, step: int) -> None:
         """Note where the state of `step` has come from, which decides how soon it must be saved."""
-        # `own` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
-        self._lacks_own_checkpoint = not restored.own
+        # `has_own_checkpoint` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
+        self._lacks_own_checkpoint = not restored.has_own_checkpoint
         self._from_local_snapshot = restored.tier == "memory"
-        self._from_other_run = restored.tier == "disk" and not restored.own
-        self._saved_step = step if restored.tier == "disk" and restored.own else None
+        self._from_other_run = restored.tier == "disk" and not restored.has_own_checkpoint
+        self._saved_step = step if restored.tier == "disk" and restored.has_own_checkpoint else None
 
         # The steps since the last checkpoint on disk count towards the next save. A snapshot may be ahead of that
         # checkpoint, whose step the coordinator passes as `committed`.
@@ -259,7 +259,7 @@ class CheckpointManager:
 
     def attach(self, train_state: TrainState) -> None:
         """Save and restore `train_state` from now on. No save may be in flight."""
-        self.frozen.end()
+        self.frozen_save_policy.end()
         self._train_state = train_state
         self._stage = None
 
@@ -275,8 +275,8 @@ class CheckpointManager:
             self._train_state.set_stage(*self._stage)
         if claims:
             self.claim(step)
-        self.frozen.set_up(self._train_state)
-        self.frozen.begin(restored=False, from_scratch=step == 0)
+        self.frozen_save_policy.set_up(self._train_state)
+        self.frozen_save_policy.begin(restored=False, from_scratch=step == 0)
 
     def claim(self, step: int) -> None:
         """Invalidate what earlier attempts have saved beyond `step`. Collective. Only the first call counts."""
@@ -286,7 +286,7 @@ class CheckpointManager:
             # A framework's fingerprint is {"training": ID}. A Session's has no such key.
             self._training.saves_for_framework = "training" in self._fingerprint
 
-    def memory(self, resumed: int) -> MemoryTier | NoMemoryTier:
+    def create_memory_tier(self, resumed: int) -> MemoryTier | NoMemoryTier:
         """Return the object that takes the snapshots after step `resumed`. Call it after `restore`. Collective."""
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
@@ -298,10 +298,10 @@ class CheckpointManager:
             fingerprint,
             export=describe_models(self._train_state.models),
             finite_loss=recorder_of(context).finite_loss,
-            frozen=self.frozen.note,
+            frozen=self.frozen_save_policy.note,
         )
 
-        frozen = self.frozen.for_snapshots
+        frozen = self.frozen_save_policy.for_snapshots
         return open_memory_tier(
             context,
             self._train_state,
@@ -312,7 +312,7 @@ class CheckpointManager:
             frozen=frozen,
         )
 
-    def initial(self, progress: Progress) -> None:
+    def save_initial_state(self, progress: Progress) -> None:
         """Save the starting state. Collective. Raises CheckpointError if a Session could never save."""
         self._check_directory_is_usable(progress.strategy)
         if not (self._lacks_own_checkpoint and self._settings.save_initial):
@@ -322,7 +322,10 @@ class CheckpointManager:
             if not self._request(progress, hold_s=_HELD_S):
                 return
             # Write at once if that is quick, or if the source is another run's checkpoint, which may be deleted.
-            if self._from_other_run or max(self._consensus.numbers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES:
+            if (
+                self._from_other_run
+                or max(self._consensus.gather_integers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES
+            ):
                 self._wait_and_record()
 
     def _check_directory_is_usable(self, strategy: str) -> None:
@@ -344,11 +347,11 @@ class CheckpointManager:
         """Note that the periodic save that is due will not be made."""
         self._clock.save_skipped()
 
-    def agreed(self, *, ready: bool, late: bool) -> bool:
+    def agree_to_save(self, *, ready: bool, late: bool) -> bool:
         """Return whether all ranks are `ready` to save this step, or any is too `late` to wait. Collective."""
         with in_phase(self._context, Phase.SAVE):
             vote = _READY if ready else _NOT_READY
-            votes = self._consensus.numbers(_LATE if late else vote)
+            votes = self._consensus.gather_integers(_LATE if late else vote)
             return _LATE in votes or _NOT_READY not in votes
 
     def save(self, progress: Progress, reusable: Reusable | None = None) -> None:
@@ -394,8 +397,10 @@ class CheckpointManager:
     def abandon(self) -> None:
         """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
         checkpointer = self._checkpointer
-        if checkpointer.in_flight is not None and not checkpointer.wait(_ABANDONED_AFTER_S):
-            self._context.warn(f"the save of step {checkpointer.in_flight} did not finish in time and was abandoned")
+        if checkpointer.in_flight_step is not None and not checkpointer.wait(_ABANDONED_AFTER_S):
+            self._context.warn(
+                f"the save of step {checkpointer.in_flight_step} did not finish in time and was abandoned"
+            )
 
     # The three steps of one save
 
@@ -404,11 +409,11 @@ class CheckpointManager:
         checkpointer = self._checkpointer
         step = progress.step
         if self._schedule.memory_only:
-            self._reports.failure(step, first_node.refusal())
+            self._reports.report_failure(step, first_node.refusal())
             return False
 
-        waited_s = 0.0 if checkpointer.in_flight == step else self._wait_for_previous_save()
-        if step in (self._saved_step, checkpointer.in_flight):
+        waited_s = 0.0 if checkpointer.in_flight_step == step else self._wait_for_previous_save()
+        if step in (self._saved_step, checkpointer.in_flight_step):
             return False
 
         self._requested_at = time.monotonic()
@@ -416,7 +421,7 @@ class CheckpointManager:
         if self._rank == 0:
             self._context.note(RankEventKind.SAVE_REQUESTED, step=step, batch=progress.batch, waited_s=waited_s)
 
-        plan = self.frozen.plan(step)
+        plan = self.frozen_save_policy.plan(step)
         # A snapshot may copy frozen tensors that this save omits, and the save would wait for their digests.
         state, copy = reusable() if reusable is not None and not plan.omit_frozen else (None, None)
         try:
@@ -424,7 +429,7 @@ class CheckpointManager:
         except CheckpointError as error:
             self._clock.save_failed()
             self._count_failure(error)
-            self._reports.failure(step, error)
+            self._reports.report_failure(step, error)
             return False
         return True
 
@@ -433,7 +438,7 @@ class CheckpointManager:
         due_at = time.monotonic()
         previous = self._wait_and_record()
         waited_s = time.monotonic() - due_at
-        self._reports.delay(previous, interval_s=due_at - self._requested_at, waited_s=waited_s)
+        self._reports.report_delay(previous, interval_s=due_at - self._requested_at, waited_s=waited_s)
         return waited_s
 
     def _wait_and_record(self) -> SaveResult | None:
@@ -441,12 +446,12 @@ class CheckpointManager:
         checkpointer = self._checkpointer
         while not checkpointer.wait(_WARN_EVERY_S):
             self._reports.warn_on_rank_zero(
-                f"training is waiting for the save of step {checkpointer.in_flight}, which {checkpointer.doing} "
+                f"training is waiting for the save of step {checkpointer.in_flight_step}, which {checkpointer.save_stage_text} "
                 f"(started {time.monotonic() - self._requested_at:.0f} s ago)"
             )
 
         try:
-            saved = checkpointer.settle()
+            saved = checkpointer.wait_for_result()
         except CheckpointError as error:
             self._count_failure(error)
             return None
@@ -468,10 +473,10 @@ class CheckpointManager:
         saved = outcome.saved
         if isinstance(outcome.error, CheckpointError):
             self._clock.save_failed(outcome.write_s if outcome.is_blocking else 0.0)
-            self._reports.failure(outcome.step, outcome.error)
+            self._reports.report_failure(outcome.step, outcome.error)
         elif saved is not None and self._rank == 0:
             self._clock.save_done(outcome.write_s, blocks=outcome.is_blocking)
-            self._reports.success(outcome, saved)
+            self._reports.report_success(outcome, saved)
 
         if self.on_end is not None:
             self.on_end(outcome)
@@ -482,7 +487,7 @@ class NoCheckpoints:
 
     on_end: Callable[[SaveOutcome], object] | None = None
     unshared = False
-    frozen: FrozenSaves | None = None
+    frozen_save_policy: FrozenSaves | None = None
 
     def preview(self) -> Progress | None: ...
 
@@ -491,16 +496,16 @@ class NoCheckpoints:
     def restore(self, *_: object) -> RestoreResult:
         return RestoreResult(None, None)
 
-    def memory(self, _resumed: int) -> NoMemoryTier:
+    def create_memory_tier(self, _resumed: int) -> NoMemoryTier:
         return NoMemoryTier()
 
     def due(self, *_: object) -> bool | None: ...
 
-    def agreed(self, **_: bool) -> bool:
+    def agree_to_save(self, **_: bool) -> bool:
         return True
 
     def save(self, *_: object, **__: object) -> bool:
         return False
 
     # These do nothing either.
-    attach = adopt = claim = initial = save_now = save_again = skip = finish = abandon = save
+    attach = adopt = claim = save_initial_state = save_now = save_again = skip = finish = abandon = save

@@ -69,7 +69,7 @@ class CheckpointSchedule:
 
         if not settings.save_every_auto:
             # Warn, once, if the user's interval puts much work at risk.
-            if warning := self._clock.warning(settings.save_every_steps, self.total_steps):
+            if warning := self._clock.take_unsaved_work_warning(settings.save_every_steps, self.total_steps):
                 self._reports.warn_on_rank_zero(warning)
             return self._cadence.due(step)
 

@@ -29,7 +29,7 @@ from zrun.state.saves import stages
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.saves.saving import CheckpointManager, NoCheckpoints
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.script_handlers import handed_over
+from zrun.watch.rank.script_handlers import script_owns_exit
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
 
@@ -151,7 +151,7 @@ class StateSaver(Saver):
 
         env.put(env.RESUME_STEP, str(step))
         if step:
-            verifier_of(self._context).restored(self._state(), step)
+            verifier_of(self._context).record_restored_state(self._state(), step)
         return restored.progress
 
     def _set_strategy(self, strategy: str, data_rank: int) -> None:
@@ -161,11 +161,13 @@ class StateSaver(Saver):
     def save_initial(self, restored: Progress | None) -> None:
         """Start the schedule of checkpoints, and write the first one if the job has none."""
         self._every_epochs = EveryEpochs(self._context.settings.save_every_epochs, self._position.completed_epochs)
-        self.checkpoints.initial(self._progress() if restored is None else replace(restored, strategy=self._strategy))
+        self.checkpoints.save_initial_state(
+            self._progress() if restored is None else replace(restored, strategy=self._strategy)
+        )
 
     def start_snapshots(self, restored: Progress | None) -> None:
         """Open the memory tier. A step from disk gets no snapshot, which would delay training and protect no work."""
-        self._memory = self.checkpoints.memory(self._position.step)
+        self._memory = self.checkpoints.create_memory_tier(self._position.step)
         if restored is not None and not self._from_disk:
             self._update_memory_tier()
 
@@ -179,8 +181,8 @@ class StateSaver(Saver):
         self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
         if not self._accumulated_steps:
             # If the script raises from here on, the next attempt will save after this step, in `save_for_retry`.
-            self._context.boundary = self._position.step
-        for name in self._accumulation.unprotected:
+            self._context.last_savable_step = self._position.step
+        for name in self._accumulation.unprotected_optimizers:
             self._context.report_risk(
                 "inexact-resume",
                 f"{name} keeps gradients across steps in which another optimizer runs, and gradients are not saved",
@@ -204,7 +206,7 @@ class StateSaver(Saver):
         """Start a checkpoint if one is due or requested. For a stop and for the `last` step, wait for it."""
         stopping = request is StopKind.STOP
         if stopping and self._stop_by is None:
-            self._stop_by = training_of(self._context).stops.halfway()
+            self._stop_by = training_of(self._context).stop_handler.halfway()
         if self._timed_save_is_due() or request is not StopKind.NONE:
             self.save_due = True
         if last:
@@ -249,7 +251,7 @@ class StateSaver(Saver):
         """Whether no rank is accumulating gradients, or one cannot wait any longer. Collective."""
         stop_is_overdue = self._stop_by is not None and time.time() >= self._stop_by
         late = stop_is_overdue or self._accumulated_steps >= _MAX_ACCUMULATED_STEPS
-        may_save = self.checkpoints.agreed(ready=not self.accumulating, late=late)
+        may_save = self.checkpoints.agree_to_save(ready=not self.accumulating, late=late)
         if may_save and self.accumulating and self._rank == 0:
             self._context.warn(
                 f"step {self._position.step} is saved although no optimizer has stepped for "
@@ -261,7 +263,7 @@ class StateSaver(Saver):
         """Return whether `own` is true on any rank. Collective."""
         # This borrows the vote on saves, which passes only if all ranks are `ready`. Without a checkpoint directory it
         # always passes, so that only `own` counts.
-        is_false_everywhere = self.checkpoints.agreed(ready=not own, late=False)
+        is_false_everywhere = self.checkpoints.agree_to_save(ready=not own, late=False)
         return not is_false_everywhere or own
 
     @property
@@ -297,8 +299,8 @@ class StateSaver(Saver):
         Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
         job fails with all but step 51 saved.
         """
-        # Once zrun has `handed_over` a stop's signal to the script's own handler, it saves nothing more.
-        if self._position.step != self._context.settings.save_at or handed_over(self._context):
+        # Once zrun has `script_owns_exit` a stop's signal to the script's own handler, it saves nothing more.
+        if self._position.step != self._context.settings.save_at or script_owns_exit(self._context):
             return
         if not self._gradients_allow_save():
             return
@@ -314,12 +316,12 @@ class StateSaver(Saver):
     def save_last(self) -> None:
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
         self.save_due = False
-        if not handed_over(self._context):
+        if not script_owns_exit(self._context):
             self.checkpoints.save_now(self._progress())
 
     def save_again(self) -> None:
         """Save after the loop and wait. The state may have changed since the last step, so older copies are dropped."""
-        if not handed_over(self._context):
+        if not script_owns_exit(self._context):
             self._memory.supersede(self._position.step)
             self.checkpoints.save_again(self._progress())
 

@@ -7,7 +7,7 @@ from zrun.core.errors import UsageError
 from zrun.state.components.rng import RngState
 from zrun.state.components.train_state import TrainState
 from zrun.state.session.feeder import Feeder
-from zrun.watch.objects.wrappers import each
+from zrun.watch.objects.wrappers import as_object_list
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel, UnknownLayoutError, from_mesh, infer
 
@@ -44,7 +44,7 @@ class Components:
         matters = has_data or context.settings.rng != "stream"
         try:
             if world_size > 1:
-                return infer(each(self.model), compare_models=has_data)
+                return infer(as_object_list(self.model), compare_models=has_data)
         except UnknownLayoutError as error:
             if rank == 0 and matters:
                 context.warn(

@@ -54,7 +54,7 @@ class DataLoaderFeeder(Feeder):
     """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It also saves the position.
 
     The first `read` of an epoch opens a *pass*, which reads that epoch, and `end_epoch` drops it. If the loader
-    `is_indexed`, its pass can skip batches by their indices. Any other loader is a stream, and must seek or read.
+    `can_skip_by_index`, its pass can skip batches by their indices. Any other loader is a stream, and must seek or read.
     """
 
     kind = "dataloader"
@@ -110,19 +110,19 @@ class DataLoaderFeeder(Feeder):
 
         `replica` is the rank's place among the data-parallel ranks. `epoch_loop` says that the script uses `epochs()`.
         """
-        self._epochs_end_together = self._data.is_indexed or epoch_loop
+        self._epochs_end_together = self._data.can_skip_by_index or epoch_loop
         """All ranks end an epoch at the same step."""
         self._seeding.note_script_seeds()
         self._replica = replica
         self._ranks = Consensus(rank, world_size)
         # With Accelerate's dispatcher, rank 0 reads for all. Only then do ranks depend on each other's seek.
         gather = self._ranks.gather if dispatch.is_dispatcher(self._data.loader) else None
-        self._streams = Cursor([] if self._data.is_indexed else [self._data.loader], gather)
+        self._streams = Cursor([] if self._data.can_skip_by_index else [self._data.loader], gather)
         """Saves the state of a stream, and seeks with it."""
         # A saved batch index is valid only while this layout stays the same.
         self._layout = [world_size, replica.size, self.length]
-        if not self._data.is_indexed:
-            self._layout += [getattr(self._data.base, name, None) for name in ("num_workers", "batch_size")]
+        if not self._data.can_skip_by_index:
+            self._layout += [getattr(self._data.base_loader, name, None) for name in ("num_workers", "batch_size")]
 
         self._compare_loaders()
         self._report_unsaved_state()
@@ -135,7 +135,7 @@ class DataLoaderFeeder(Feeder):
         name = self._data.fingerprint()
         seeds = sampled_digest([torch.initial_seed(), self._shuffle.order_state.state_dict()["generators"]])
         names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
-        if len(set(lengths)) > 1 and self._data.is_indexed:
+        if len(set(lengths)) > 1 and self._data.can_skip_by_index:
             raise UsageError(
                 f"the DataLoader has different lengths on different ranks: {sorted(set(lengths), key=str)}",
                 "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
@@ -146,9 +146,10 @@ class DataLoaderFeeder(Feeder):
     def _report_unsaved_state(self) -> None:
         if self._data.overrides_iter:
             self._report_inexact_resume(
-                f"{type(self._data.base).__name__} overrides __iter__ and may keep state", "use a plain DataLoader"
+                f"{type(self._data.base_loader).__name__} overrides __iter__ and may keep state",
+                "use a plain DataLoader",
             )
-        elif not self._data.is_indexed and getattr(self._data.base, "persistent_workers", False):
+        elif not self._data.can_skip_by_index and getattr(self._data.base_loader, "persistent_workers", False):
             self._report_inexact_resume(
                 "persistent workers carry a stream's state across epochs", "set persistent_workers=False"
             )
@@ -163,7 +164,7 @@ class DataLoaderFeeder(Feeder):
         is_dataset_saved = self._data.is_iterable or self._data.is_stateful
         return {
             "dataset": None if is_dataset_saved else self.dataset,
-            "collate_fn": getattr(self._data.base, "collate_fn", None),
+            "collate_fn": getattr(self._data.base_loader, "collate_fn", None),
         }
 
     def sampler_state(self) -> dict[str, Any]:
@@ -183,7 +184,7 @@ class DataLoaderFeeder(Feeder):
             "rank": {"cursor": self.cursor(), "seeds": list(self._seeding.script_seeds), "samples": resizer_record}
         }
         if self._pass is not None:  # inside an epoch
-            order = self._shuffle.order_state.state_dict() if self._data.is_indexed else None
+            order = self._shuffle.order_state.state_dict() if self._data.can_skip_by_index else None
             return rank_state | {"order": order, "origin": self._shuffle.origin, **self._pass.state_dict()}
         if self._shuffle.saved:  # nothing has been read since the restore
             return rank_state | self._shuffle.saved
@@ -278,7 +279,7 @@ class DataLoaderFeeder(Feeder):
 
     def _restore_loader(self) -> None:
         """Return the workers and the sampler to the start of the restored epoch, and load the streams' state."""
-        if self._data.is_indexed and self.epoch and self._data.base.persistent_workers:
+        if self._data.can_skip_by_index and self.epoch and self._data.base_loader.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._data.loader)
         if self._shuffle.saved:
@@ -304,7 +305,7 @@ class DataLoaderFeeder(Feeder):
         # Even at batch 0, samples may repeat, because another rank's stream may have been in the middle of an epoch.
         others_may_be_inside_epoch = self._ordinal > 0 and not self._epochs_end_together
         if self.batch_index or others_may_be_inside_epoch:
-            if saved_length and self._data.is_indexed:
+            if saved_length and self._data.can_skip_by_index:
                 self.batch_index = self.batch_index * (self.length or 0) // saved_length
             else:
                 self.batch_index = 0
@@ -322,10 +323,10 @@ class DataLoaderFeeder(Feeder):
         self._seeding.seed_epoch(self.epoch)
 
     def completed_epochs(self) -> int:
-        return self.epoch if self._epochs_end_together else min(self._ranks.numbers(self.epoch))
+        return self.epoch if self._epochs_end_together else min(self._ranks.gather_integers(self.epoch))
 
     def require_equal_steps(self, step: int) -> None:
-        if not self._data.is_indexed and len(steps := set(self._ranks.numbers(step))) > 1:
+        if not self._data.can_skip_by_index and len(steps := set(self._ranks.gather_integers(step))) > 1:
             raise UsageError(
                 f"the ranks ended epoch {self.epoch} at different steps: {sorted(steps)}",
                 "`break` after a fixed number of batches, or use run.steps()",
@@ -426,7 +427,7 @@ class DataLoaderFeeder(Feeder):
     def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
         """Check once that the sampler splits the data by data-parallel rank. Collective."""
         self._has_compared_ranks = True
-        if self._data.is_indexed:
+        if self._data.can_skip_by_index:
             # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
             _, indices_digest = current.state_dict()["next"] or (None, None)
             check_split(self._context, self._ranks, self._replica, indices_digest, batch)
@@ -458,8 +459,8 @@ class DataLoaderFeeder(Feeder):
         saved = self._shuffle.saved
         self._shuffle.saved = {}
         # This is a flag of torchdata's StatefulDataLoader.
-        if vars(self._data.base).get("_initial_iter_for_state_dict"):
-            self._data.base.load_state_dict({})  # discards the iterator that an early state_dict() has created
+        if vars(self._data.base_loader).get("_initial_iter_for_state_dict"):
+            self._data.base_loader.load_state_dict({})  # discards the iterator that an early state_dict() has created
 
         if resumed:
             self._shuffle.resume_epoch(saved)
@@ -468,7 +469,7 @@ class DataLoaderFeeder(Feeder):
             self._shuffle.record_origin()
             plan = self._plan_epoch(on_order=self._seeding.keep_shuffle_draws)
         self._expected = _NextBatch(*saved["next"]) if saved.get("next") else None
-        if self._data.is_indexed:
+        if self._data.can_skip_by_index:
             return IndexedPass(self._data.loader, plan)
 
         stream = StreamPass(self._data.loader, plan, self._streams, seeds_reads=self._data.is_stateful)
@@ -501,7 +502,7 @@ class DataLoaderFeeder(Feeder):
         """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
         if position < self.batch_index:
             # Skipping to the saved batch counts as progress, so that it is not taken for a hang.
-            self._context.progressed()
+            self._context.report_progress()
         expected = self._expected
         if expected is not None and expected.position == position and expected.digest == sampled_digest(content):
             self._expected = None

@@ -147,9 +147,9 @@ class EpochLoop:
         self._loop.leave()
         must_exit = self._must_exit_loop
         self._must_exit_loop = False
-        # GeneratorExit may mean a `break`, or an exception on this rank alone. So `exit_unsure` starts no collective.
+        # GeneratorExit may mean a `break`, or an exception on this rank alone. So `exit_without_collectives` starts no collective.
         if must_exit and isinstance(error, GeneratorExit):
-            self._loop.exit_unsure()
+            self._loop.exit_without_collectives()
         elif must_exit:
             self._loop.exit(error)
 

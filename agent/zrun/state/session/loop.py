@@ -107,7 +107,7 @@ class Loop:
 
     def _preview(self) -> None:
         """Let the script read the saved `run.state` before the restore."""
-        self.run_state.preview(self.saver.checkpoints.preview())
+        self.run_state.preload_values(self.saver.checkpoints.preview())
 
     def require_unused(self, method: str) -> None:
         if self.stage >= Stage.LOOPING:
@@ -151,7 +151,7 @@ class Loop:
         # Data and seeds follow the data-parallel rank, so the ranks that hold parts of one replica get the same ones.
         replica = components.find_replica(context, self.rank, self._world_size)
         self._rng.rank = replica.rank
-        self._data.replica = replica.rank
+        self._data.data_parallel_rank = replica.rank
 
         # With this flag, zrun ignores the reads of other DataLoaders. An epoch loop leaves it off, because such reads
         # show progress between its epochs, as in a validation.
@@ -259,8 +259,8 @@ class Loop:
         self._data.release()  # the previous batch is no longer in use
         first_position = self.feeder.position if self.share is None else None
         context.raise_flag(Flag.IN_LOADER)
-        if context.faults is not None:  # faults are being injected, as by `zrun drill`
-            context.faults.before_read(self.step, upcoming)
+        if context.fault_injector is not None:  # faults are being injected, as by `zrun drill`
+            context.fault_injector.before_read(self.step, upcoming)
         share = self.feeder.read(self.step)
         context.lower_flag(Flag.IN_LOADER)
         if share is None:
@@ -296,12 +296,12 @@ class Loop:
         if check is not None:
             check()
         # Wait for the device only if the loss monitor or a drill's trace needs this step's metrics now.
-        self._reports.flush(wait=self._losses.active or self.context.trace is not None)
+        self._reports.flush(wait=self._losses.active or self.context.drill_tracer is not None)
         self._losses.check(self.step)
         self.training.count_step(self.step)
 
     def _audit_step(self) -> None:
-        with self.context.own_work():
+        with self.context.counting_as_overhead():
             self._audit.step_done(self.step, self.run_state.values)
 
     # Called by the StateSaver, to learn where the loop is
@@ -342,8 +342,8 @@ class Loop:
     def _publish_metrics(self, step: int, values: dict[str, Any]) -> None:
         self._audit.reported(step, values)
         self._losses.record(values)
-        if self.context.trace is not None:
-            self.context.trace.record_metrics(values)
+        if self.context.drill_tracer is not None:
+            self.context.drill_tracer.record_metrics(values)
         self._metrics.record(step, values)
         # If the loss monitor is on, it reports a bad loss itself, as an incident.
         self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))
@@ -387,7 +387,7 @@ class Loop:
 
     def _trace_final_state(self) -> None:
         """Under `zrun drill`, record the final state for the comparison with the undisturbed run."""
-        if (trace := self.context.trace) is None:
+        if (trace := self.context.drill_tracer) is None:
             return
         shards, values = self.train_state.flatten()
         if not isinstance(self.train_state.loader, Loader):
@@ -396,7 +396,7 @@ class Loop:
             values.pop(SAMPLER, None)
         trace.record_final_state(self.step, shards, values)
 
-    def exit_unsure(self) -> None:
+    def exit_without_collectives(self) -> None:
         """Take the place of `exit` if a script without a `with` block leaves `run.epochs()` early.
 
         That generator cannot tell a `break` from an exception on this rank alone. So this starts no collective, and

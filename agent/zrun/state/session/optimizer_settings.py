@@ -28,7 +28,7 @@ def check(context: RankContext, built: Mapping[str, str], restored: Mapping[str,
     """
     if context.rank != 0 or not env.get(env.RUN_DIR):
         return
-    record = RunFolder(Path(env.get(env.RUN_DIR))).audit / _FILE
+    record = RunFolder(Path(env.get(env.RUN_DIR))).resume_audit_dir / _FILE
 
     if restored is None:
         with suppress(OSError):

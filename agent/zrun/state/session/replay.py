@@ -74,6 +74,6 @@ def _user_frame(frame: FrameType | None) -> FrameType | None:
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     users = UserCode((user_code.folder(Path(script).parent),) if script else ())
     candidate = frame
-    while candidate is not None and not users.has(candidate.f_code.co_filename):
+    while candidate is not None and not users.is_user_file(candidate.f_code.co_filename):
         candidate = candidate.f_back
     return candidate or frame

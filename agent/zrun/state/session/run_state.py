@@ -14,7 +14,7 @@ from zrun.watch.rank.context import RankContext
 
 
 class RunState:
-    """Holds the dict as `values`. The Loop calls `preview` on entry, and `restore` when the loop begins.
+    """Holds the dict as `values`. The Loop calls `preload_values` on entry, and `restore` when the loop begins.
 
     Both update the dict and the containers in it in place, because the script may already refer to them. If the restore
     has fallen back to another state, the script may have seen wrong values, and that is reported.
@@ -42,7 +42,7 @@ class RunState:
                 "read it inside the loop, or use `with Session(…) as run:`",
             )
 
-    def preview(self, progress: Progress | None) -> None:
+    def preload_values(self, progress: Progress | None) -> None:
         """Add the values that the job is expected to resume with."""
         if progress is not None:
             self._previewed = encode(progress.run_state, "run.state")

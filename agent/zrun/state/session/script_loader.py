@@ -24,7 +24,7 @@ class ScriptLoader:
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
-        self.wrapper_chain = loader_parts.layers(loader)
+        self.wrapper_chain = loader_parts.wrapper_chain_of(loader)
         """The script's loader and those that it wraps, from the outside in."""
         if not self.wrapper_chain:
             raise UsageError(
@@ -35,7 +35,7 @@ class ScriptLoader:
         if not getattr(inner, "in_order", True):
             raise UsageError("in_order=False is not supported", "remove it: exact resume requires a fixed batch order")
 
-        self.base = base = loader_parts.unwrap(loader)
+        self.base_loader = base = loader_parts.unwrap(loader)
         """The innermost loader, or if Accelerate has prepared that, the DataLoader inside it."""
         is_dataloader = isinstance(base, DataLoader)
         self.dataset: Any = base.dataset if is_dataloader else base
@@ -48,14 +48,14 @@ class ScriptLoader:
         self.overrides_iter = is_dataloader and not type(base).__iter__.__module__.startswith(_KNOWN_LOADERS)
         """Whether a subclass has its own `__iter__`, whose batches need not follow the sampler."""
         needs_reading = self.is_iterable or self.is_stateful or self.overrides_iter
-        self.is_indexed = self._follows_sampler(inner) and not needs_reading
+        self.can_skip_by_index = self._follows_sampler(inner) and not needs_reading
         """Whether batches can be skipped by their indices."""
 
     def _follows_sampler(self, inner: Any) -> bool:
         """Return whether the script gets one batch for each that the sampler yields."""
         if loader_parts.length_of(self.loader) not in (None, loader_parts.length_of(inner)):
             return False  # a wrapper regroups the batches
-        if inner is self.base:
+        if inner is self.base_loader:
             return True
         # `inner` is one of Accelerate's loaders. Of those, only a DataLoaderShard that skips nothing qualifies.
         return type(inner).__name__ == "DataLoaderShard" and not getattr(inner, "skip_batches", 0)

@@ -75,7 +75,7 @@ from zrun.state.session.feeder import Feeder
 from zrun.state.session.loader_feeder import LoaderFeeder
 from zrun.state.session.loop import Loop, Stage
 from zrun.watch.errors.phases import in_phase
-from zrun.watch.objects.wrappers import each
+from zrun.watch.objects.wrappers import as_object_list
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.stops import StopNotice
 
@@ -138,7 +138,9 @@ class Session:
         else:
             feeder = DataLoaderFeeder(context, data)
             if scaler is None:  # Accelerate creates one itself, and hands it to the optimizers that it prepares
-                prepared = (wrapper for wrapper in each(optimizer) if type(wrapper).__name__ == "AcceleratedOptimizer")
+                prepared = (
+                    wrapper for wrapper in as_object_list(optimizer) if type(wrapper).__name__ == "AcceleratedOptimizer"
+                )
                 scaler = next((wrapper.scaler for wrapper in prepared), None)
 
         components = Components(model, optimizer, scheduler, scaler, extras=extras, mesh=mesh, feeder=feeder)
@@ -202,12 +204,12 @@ class Session:
         Use it to shorten long inner loops. Ranks may see it change at different times, so do not skip a collective
         because of it. The stop itself happens at the end of a step, on all ranks.
         """
-        return self._loop.training.stops.requested()
+        return self._loop.training.stop_handler.requested()
 
     @property
     def stop_notice(self) -> StopNotice | None:
         """The `deadline` (Unix time) and reason (`why`) of a requested stop, or None. Not collective."""
-        return self._loop.training.stops.notice()
+        return self._loop.training.stop_handler.notice()
 
     def __enter__(self) -> Self:
         self._loop.enter()
@@ -308,7 +310,7 @@ class Session:
             for micro_batch, weight in zip(batch, share.part_weights, strict=True):
                 loop.weight = weight
                 yield micro_batch
-                self._context.progressed()
+                self._context.report_progress()
         finally:
             loop.weight = batch_weight
 

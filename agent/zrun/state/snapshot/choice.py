@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypedDict
 
 from zrun.core.storage.path import StoragePath
-from zrun.formats.checkpoint.directory import claims, newest_complete, overtaken_by, scan
+from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_complete, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import is_written_snapshot
 from zrun.state.snapshot.contents import SnapshotKey
 
@@ -61,7 +61,7 @@ def choose(reports: Sequence[RankReport], disk: DiskSurvey) -> list[Choice]:
     scattered = {key for report in reports for key in report.scattered if key not in local}
     # At an equal step the checkpoint may be newer, because the script may have saved again after its loop.
     ahead_of_disk = [key for key in scattered if key.step > checkpoint_step or list(key) == disk["written"]]
-    ahead_of_disk.sort(key=lambda key: key.age)
+    ahead_of_disk.sort(key=lambda key: key.newest_first_key)
     choices += [Choice(key, is_local=False) for key in ahead_of_disk[:_MAX_ASSEMBLED]]
 
     resumed_steps = {int(attempt): step for attempt, step in disk["claims"]}
@@ -90,7 +90,7 @@ def survey_disk(directory: StoragePath, job: str, nodes: int) -> DiskSurvey:
     # "written" matters only for snapshots that are assembled across nodes.
     if nodes > 1 and newest is not None:
         written = _find_written_snapshot(directory, newest)
-    return {"newest": newest, "claims": list(claims(directory).items()), "written": written}
+    return {"newest": newest, "claims": list(claimed_resume_steps(directory).items()), "written": written}
 
 
 def _find_written_snapshot(directory: StoragePath, step: int) -> list[int] | None:

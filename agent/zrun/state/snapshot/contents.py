@@ -25,7 +25,7 @@ class SnapshotKey(NamedTuple):
     step: int
 
     @property
-    def age(self) -> tuple[int, int]:
+    def newest_first_key(self) -> tuple[int, int]:
         """Sorts the newest step first."""
         return -self.step, -self.attempt
 

@@ -45,16 +45,16 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete.
 
     The ranks divide the old ranks among them. If 2 ranks restore a snapshot of 4, rank 0 reads the headers of old ranks
-    0 and 2, which are its `parts.own`. From all headers, the ranks then build the manifest that a save would have had.
+    0 and 2, which are its `parts.own_parts`. From all headers, the ranks then build the manifest that a save would have had.
     """
-    if key not in index.worlds:
+    if key not in index.world_sizes:
         return "no node holds it"
 
-    parts = Parts(consensus, index.worlds[key])
+    parts = Parts(consensus, index.world_sizes[key])
     problem = None
     own_parts: dict[int, RankSnapshot] = {}
     try:
-        own_parts = {rank: index.part(key, rank) for rank in parts.own}
+        own_parts = {rank: index.part(key, rank) for rank in parts.own_parts}
         metadata_by_part = [[shard.metadata for shard in part.shards] for part in own_parts.values()]
         digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own_parts.values()]
         values = [part.header["values"] for part in own_parts.values()]
@@ -63,7 +63,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
         problem = describe_error(error)
     # All ranks exchange their problems, and return that of the lowest rank that has one.
-    if failed := consensus.problems(problem):
+    if failed := consensus.gather_errors(problem):
         return failed[min(failed)]
 
     try:
@@ -79,7 +79,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
 
 def _picked_shards(shards: Sequence[ShardMetadata], plan: Comparison) -> list[ShardMetadata]:
     """Return the shards that the catalog lists for one old rank: those that it would write in a save, unless empty."""
-    listed = (stored_as(shards[index], name) for index, name in plan.writes.items())
+    listed = (stored_as(shards[index], name) for index, name in plan.shards_to_write.items())
     return [shard for shard in listed if shard is not None]
 
 
@@ -95,4 +95,4 @@ def _complete_manifest(
         assert base is not None
         return replace(base, values=get_values(), catalog=get_catalog(), format=FORMAT).to_json()
 
-    return parts.announce(build_on_rank_zero)
+    return parts.compute_and_broadcast(build_on_rank_zero)

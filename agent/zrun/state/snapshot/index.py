@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from zrun.core.errors import CheckpointError
-from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, label, read_sealed
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, read_sealed, snapshot_file_name
 from zrun.formats.checkpoint.manifest import Manifest
 from zrun.state.snapshot.contents import RankSnapshot, SnapshotKey, StoredShard
 from zrun.state.snapshot.files import SnapshotPaths
@@ -47,19 +47,21 @@ class SnapshotIndex:
     """`by_rank[key][rank]` is a slot. In an index of several nodes (merge.py), a lookup may read from another node."""
     files: dict[str, str] = field(default_factory=dict)
     """The path of each slot, by the file name under which a manifest refers to it."""
-    worlds: dict[SnapshotKey, int] = field(default_factory=dict)
+    world_sizes: dict[SnapshotKey, int] = field(default_factory=dict)
     """How many ranks the attempt had."""
-    sparse: set[tuple[SnapshotKey, int]] = field(default_factory=set)
+    sparse_mirrors: set[tuple[SnapshotKey, int]] = field(default_factory=set)
     """The (snapshot, rank) of each slot that is a mirror with absent shards."""
 
     def newest_keys(self) -> list[SnapshotKey]:
         """Return the snapshot keys, newest first."""
-        return sorted(self.by_rank, key=lambda key: key.age)
+        return sorted(self.by_rank, key=lambda key: key.newest_first_key)
 
     def assemble(self, key: SnapshotKey, ranks: Iterable[int]) -> AssembledSnapshot | str:
         """Return the snapshot `key` for these ranks, or the reason why it is incomplete."""
         try:
-            return AssembledSnapshot(key, {rank: self.part(key, rank) for rank in ranks}, self.worlds[key], self.files)
+            return AssembledSnapshot(
+                key, {rank: self.part(key, rank) for rank in ranks}, self.world_sizes[key], self.files
+            )
         except CheckpointError as error:
             return str(error)
 
@@ -90,7 +92,7 @@ class SnapshotIndex:
         start = bisect(ranks, rank)
         for distance in range(len(ranks)):
             other = ranks[(start + distance) % len(ranks)]
-            if other in slots and (key, other) not in self.sparse:
+            if other in slots and (key, other) not in self.sparse_mirrors:
                 replica = slots[other].by_place.get(shard.place)
                 if replica is not None and replica.digest == shard.digest:
                     return shard._replace(file=replica.file, start=replica.start, end=replica.end)
@@ -107,15 +109,15 @@ def build_index(paths_by_rank: Mapping[int, SnapshotPaths], job: str) -> Snapsho
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
                 continue
 
-            file = label(rank, slot_name)
+            file = snapshot_file_name(rank, slot_name)
             snapshot_index.files[file] = slot_path
             key = SnapshotKey(int(header["attempt"]), int(header["step"]))
             by_rank.setdefault(key, {})[rank] = RankSnapshot.of(header, file, sealed.seal)
-            snapshot_index.worlds[key] = int(header["world_size"])
+            snapshot_index.world_sizes[key] = int(header["world_size"])
             if header.get("absent"):
-                snapshot_index.sparse.add((key, rank))
+                snapshot_index.sparse_mirrors.add((key, rank))
             else:
                 # Both slots of a rank may have this step. This complete one has then just replaced the other.
-                snapshot_index.sparse.discard((key, rank))
+                snapshot_index.sparse_mirrors.discard((key, rank))
     snapshot_index.by_rank.update(by_rank)
     return snapshot_index

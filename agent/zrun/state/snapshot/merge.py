@@ -27,10 +27,10 @@ class _ListedSlot(NamedTuple):
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:
     """List this node's slots of a snapshot as JSON."""
     slots = [
-        _ListedSlot(rank, slot.file, slot.seal, is_sparse=(key, rank) in memory.sparse)
+        _ListedSlot(rank, slot.file, slot.seal, is_sparse=(key, rank) in memory.sparse_mirrors)
         for rank, slot in memory.by_rank.get(key, {}).items()
     ]
-    return {"node": node, "world": memory.worlds[key] if slots else 0, "slots": slots}
+    return {"node": node, "world": memory.world_sizes[key] if slots else 0, "slots": slots}
 
 
 def merge_nodes(
@@ -47,12 +47,12 @@ def merge_nodes(
     for listing in this_node_first:
         suffix = "" if listing["node"] == here else f"@{listing['node']}"
         if listing["slots"]:
-            merged.worlds[key] = listing["world"]
+            merged.world_sizes[key] = listing["world"]
         for rank, file, checksum, is_sparse in listing["slots"]:
             if rank not in slots or (slots[rank].is_sparse and not is_sparse):
                 slots[rank] = _ListedSlot(rank, file + suffix, checksum, is_sparse)
 
-    merged.sparse = {(key, slot.rank) for slot in slots.values() if slot.is_sparse}
+    merged.sparse_mirrors = {(key, slot.rank) for slot in slots.values() if slot.is_sparse}
     merged.by_rank[key] = _LazySlots(slots, memory.files, memory.by_rank.get(key, {}))
     return merged
 

@@ -57,7 +57,7 @@ def read_range(file: OpenFile, start: int, end: int) -> bytes:
     data = bytearray(end - start)
     filled = 0
     while filled < len(data):
-        count = file.read_into(memoryview(data)[filled : filled + file.block], start + filled)
+        count = file.read_into(memoryview(data)[filled : filled + file.preferred_read_size], start + filled)
         if not count:
             break
         filled += count

@@ -34,7 +34,7 @@ from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import drafts, frozen_store
-from zrun.formats.checkpoint.directory import CheckpointInfo, claims, overtaken_by, scan
+from zrun.formats.checkpoint.directory import CheckpointInfo, claimed_resume_steps, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import Draft
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error, is_full
@@ -176,8 +176,8 @@ class NodeWriter:
             else:
                 return
 
-        if problems and survey.unreachable:
-            raise _PeerMissingError(f"{problems[0]}; {survey.unreachable[0]}")
+        if problems and survey.unreachable_node_errors:
+            raise _PeerMissingError(f"{problems[0]}; {survey.unreachable_node_errors[0]}")
         if problems:
             raise CheckpointError(problems[0])
 
@@ -187,7 +187,7 @@ class NodeWriter:
         if newest is not None and newest.step >= key.step:
             return False
         # A snapshot is overtaken if a later attempt has resumed from an earlier step.
-        return key.step > 0 and overtaken_by(key.attempt, key.step, claims(self._directory)) is None
+        return key.step > 0 and overtaken_by(key.attempt, key.step, claimed_resume_steps(self._directory)) is None
 
     def _write(self, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
         """Write missing files until the draft is committed, by this writer or by another one."""
@@ -272,7 +272,7 @@ def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
     One that stays unreadable does not count, because it is better to write a step twice than not at all.
     """
     checkpoints = scan(directory, tensors=False)
-    if any(checkpoint.trouble for checkpoint in checkpoints):
+    if any(checkpoint.read_error for checkpoint in checkpoints):
         time.sleep(reads.PAUSE_S)
         checkpoints = scan(directory, tensors=False)
 

@@ -55,9 +55,9 @@ class SnapshotReader(CheckpointReader):
         old_rank = self._rank % self.manifest.world_size
         if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
             stored = self._snapshot.part(old_rank).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
-            # `catalog.own` means that this old rank's values differed from its peers', as batch-norm statistics do.
+            # `catalog.own_copy_pieces` means that this old rank's values differed from its peers', as batch-norm statistics do.
             # Such a copy is used only if the world size is unchanged.
-            if stored is not None and (self.same_world or not catalog.own(shard.name, old_rank)):
+            if stored is not None and (self.same_world or not catalog.own_copy_pieces(shard.name, old_rank)):
                 return [stored.chunk]
         return super()._chunks(name, shard)
 

@@ -46,7 +46,7 @@ class SnapshotRestorer:
         self._consensus = consensus
         self._warn = warn
         self._search = SnapshotSearch(consensus, job, warn, gathered)
-        self.overwritten = False
+        self.has_modified_state = False
         """Whether a load has begun to change the training state. The same on every rank."""
 
     def restore(
@@ -75,9 +75,12 @@ class SnapshotRestorer:
             else:
                 with self._reader(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
-                # `own` says whether the job also has a checkpoint of its own on disk.
+                # `has_own_checkpoint` says whether the job also has a checkpoint of its own on disk.
                 return RestoreResult(
-                    progress, None, tier="memory" if is_local else "peer", own=self._search.has_checkpoint
+                    progress,
+                    None,
+                    tier="memory" if is_local else "peer",
+                    has_own_checkpoint=self._search.has_checkpoint,
                 )
 
         if self._search.incomplete_reasons:
@@ -108,13 +111,13 @@ class SnapshotRestorer:
         """Overwrite the training state with the snapshot. If that fails on one rank, all return the failure."""
         own_failure = None
         may_be_transient = False
-        self.overwritten = True
+        self.has_modified_state = True
         # A snapshot may omit frozen tensors. The reader lists those that it cannot find in the base model's files.
         lacking: list[str] = []
         searched_places = ""
         try:
             with self._reader(snapshot) as source:
-                source.lacking = lacking
+                source.missing_tensors = lacking
                 train_state.load(source)
                 searched_places = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
@@ -135,7 +138,7 @@ class SnapshotRestorer:
 
     def _gather_failures(self, failure: str | None) -> str | None:
         """Exchange the ranks' failures. Return them as one text on every rank, or None if no rank has failed."""
-        failed = self._consensus.problems(failure)
+        failed = self._consensus.gather_errors(failure)
         return "; ".join(f"rank {rank}: {text}" for rank, text in failed.items()) or None
 
 

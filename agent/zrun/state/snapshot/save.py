@@ -35,18 +35,18 @@ _SEALED_INLINE: Final = 1 << 20
 class Overlap:
     """How to copy shards while the next step runs.
 
-    `waits(name)` is true for a shard that stays unchanged until the next update, and so can be copied on `stream`.
+    `can_copy_later(name)` is true for a shard that stays unchanged until the next update, and so can be copied on `stream`.
     """
 
     stream: SideStream
-    waits: Callable[[str], bool]
+    can_copy_later: Callable[[str], bool]
 
 
 class Snapshots:
     """One rank's two slots: the target, which `take` overwrites, and the one that keeps the previous snapshot.
 
     A new snapshot is `pending` until every rank has sealed it. The caller then calls `confirm`, which swaps the slots.
-    Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `lent` that no
+    Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `slots_being_read` that no
     save is still reading the target.
 
     `paths` has the slots of each rank on this node. `origin` names this job, attempt and rank, for the slots' headers.
@@ -78,7 +78,7 @@ class Snapshots:
 
     # Ranks on one node split the shards that they have in common. Those that this rank copies are its *share*.
 
-    def held(self, state: CapturedState) -> dict[int, Shard]:
+    def own_shards(self, state: CapturedState) -> dict[int, Shard]:
         """This rank's share, by index into the captured shards."""
         return {index: state.shards[index] for index in self._share_of(state).indices}
 
@@ -88,7 +88,7 @@ class Snapshots:
 
     def _share_of(self, state: CapturedState) -> SnapshotShare:
         """Return this rank's share, which is reused until the ranks compare their replicas again."""
-        if self._share is None or self._share.replicas is not state.replicas:
+        if self._share is None or self._share.replica_comparison is not state.replica_comparison:
             self._share = find_share(state, self._origin.rank, self._neighbours, self._host_ranks)
         return self._share
 
@@ -141,11 +141,11 @@ class Snapshots:
         snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
 
         # A frozen tensor is not copied again if the slot already has it with the same fingerprint.
-        frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen}
+        frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen_names}
         deferrable = {
             position
             for position, shard in copied.items()
-            if overlap and overlap.waits(shard.name) and overlap.stream.accepts(shard.local)
+            if overlap and overlap.can_copy_later(shard.name) and overlap.stream.accepts(shard.local)
         }
         # `fill` copies the tensors now, except for the deferrable ones, which it returns with their destinations.
         deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
@@ -183,12 +183,12 @@ class Snapshots:
             self._side_copy = stream.start([*deferred_pairs.values()], names, finish_on_thread)
         except BaseException:
             # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
-            self._target.distrust()
+            self._target.force_full_copy()
             raise
 
     # Lending a slot to a save
 
-    def lend(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
+    def lend_to_checkpoint(self, step: int, in_use: Callable[[], bool]) -> HostCopy | None:
         """Let a checkpoint of `step` be written from the pending snapshot, which spares it a copy of its own.
 
         A rank's share includes every shard that it would write to a checkpoint.
@@ -197,7 +197,7 @@ class Snapshots:
         """
         snapshot = self.pending
         slot = self._target
-        if snapshot is None or snapshot.step != step or snapshot.omits:
+        if snapshot is None or snapshot.step != step or snapshot.omits_frozen_shards:
             return None
         # An overlapped copy is awaited before training continues, so that no update can change its sources.
         if self._side_copy is not None and not self._side_copy.wait():
@@ -211,7 +211,7 @@ class Snapshots:
         self._in_use = in_use
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
-    def lent(self) -> tuple[bool, bool]:
+    def slots_being_read(self) -> tuple[bool, bool]:
         """Return (whether a save is still reading the target, whether one is still reading the kept slot)."""
         if self._lent is not None and self._in_use is not None and not self._in_use():
             self._lent = None
@@ -220,7 +220,7 @@ class Snapshots:
     # Completing and dropping snapshots
 
     @property
-    def sealing(self) -> bool:
+    def is_sealing(self) -> bool:
         return self._sealing.busy
 
     def wait(self) -> None:

@@ -30,13 +30,13 @@ class Snapshot:
     """Time spent allocating and pinning, which later snapshots do not repeat."""
     indices: list[int]
     """The captured shards that this rank holds, in the slot's order."""
-    omits: bool = False
+    omits_frozen_shards: bool = False
     """Whether frozen shards were left out."""
     contended_s: float = 0.0
     """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
     overlapped_s: float = 0.0
     """If the copy overlapped with training, the time until it was sealed."""
-    torn: bool = False
+    was_overlap_discarded: bool = False
     """The overlapped copy was discarded; `error` says why."""
     sealed: bool = False
     error: str = ""
@@ -67,8 +67,8 @@ def seal_snapshot(
             slot.seal(header, spread)
         snapshot.sealed = True
     except Exception as error:  # reported by the training thread
-        slot.distrust()
-        snapshot.torn = side is not None
+        slot.force_full_copy()
+        snapshot.was_overlap_discarded = side is not None
         snapshot.error = describe_error(error)
 
     if side is not None:

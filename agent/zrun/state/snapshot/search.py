@@ -50,7 +50,7 @@ class SnapshotSearch:
         try:
             memory = index.build_index(find_local_files(), self._job)
             for key in memory.newest_keys():
-                if memory.worlds[key] != self._consensus.world_size:
+                if memory.world_sizes[key] != self._consensus.world_size:
                     continue  # taken with another world size; see `_to_assemble_across_nodes`
                 snapshot = memory.assemble(key, self._node.ranks)
                 if isinstance(snapshot, str):
@@ -87,12 +87,12 @@ class SnapshotSearch:
         With several nodes, that is all of them. A single node needs that only for those of another world size.
         """
         keys = memory.newest_keys() if self._reports_for_node else []
-        return [key for key in keys if self._node.nodes > 1 or memory.worlds[key] != self._consensus.world_size]
+        return [key for key in keys if self._node.nodes > 1 or memory.world_sizes[key] != self._consensus.world_size]
 
     def _agree(self, own_report: RankReport, directory: StoragePath) -> list[Choice]:
         """Exchange the ranks' reports, from which all make the same choice."""
-        # `distinct` returns equal reports only once, and rank 0's first.
-        reports = [RankReport.from_json(fields) for fields, _ in self._consensus.distinct(own_report)]
+        # `gather_distinct` returns equal reports only once, and rank 0's first.
+        reports = [RankReport.from_json(fields) for fields, _ in self._consensus.gather_distinct(own_report)]
         disk = reports[0].disk
         if "error" in disk:
             # No snapshot can be trusted, because the storage may have something newer.
@@ -116,7 +116,7 @@ class SnapshotSearch:
                 self._warn(f"the snapshots in memory cannot be listed: {type(error).__name__}: {error}")
 
         # Exchange the nodes' lists of shards, and work out from them where each shard can be read.
-        listings = [node_listing for node_listing, _ in self._consensus.distinct(listing)]
+        listings = [node_listing for node_listing, _ in self._consensus.gather_distinct(listing)]
         merged = merge.merge_nodes(key, listings, self._node.number, memory)
         snapshot = gather_snapshot(self._consensus, key, merged)
         if not isinstance(snapshot, str):

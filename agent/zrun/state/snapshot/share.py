@@ -17,7 +17,7 @@ from zrun.state.tensors.families import describe_shard
 class SnapshotShare:
     """The shards that one rank copies."""
 
-    replicas: Comparison
+    replica_comparison: Comparison
     """The comparison of the ranks' shards from which the share was computed."""
     indices: list[int]
     """The indices of the shards to copy, among all shards of the rank."""
@@ -49,10 +49,12 @@ def find_share(
     header_fields: dict[str, Any] = {"blocks": own_shards, "shared": left_to_neighbours}
 
     # A snapshot is mirrored to another node, but without the shards that other hosts have anyway.
-    if remote := _on_other_hosts([state.replicas.equal[index] for index in indices], host_ranks):
+    if remote := _on_other_hosts([state.replica_comparison.equal_ranks[index] for index in indices], host_ranks):
         header_fields["elsewhere"] = sorted(position for positions in remote.values() for position in positions)
         header_fields["equal_on"] = [[ranks.packed, positions] for ranks, positions in remote.items()]
-    return SnapshotShare(state.replicas, indices, sum(state.shards[index].bytes for index in indices), header_fields)
+    return SnapshotShare(
+        state.replica_comparison, indices, sum(state.shards[index].bytes for index in indices), header_fields
+    )
 
 
 def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[int]) -> list[int]:
@@ -64,8 +66,8 @@ def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[i
     """
     shards = state.shards
     # For each shard: the ranks on which it is equal, and those of them that write it to a checkpoint.
-    equal_ranks = state.replicas.equal
-    all_writers = state.replicas.writers
+    equal_ranks = state.replica_comparison.equal_ranks
+    all_writers = state.replica_comparison.writer_ranks
 
     # Many shards have the same writers, so each distinct set is filtered only once.
     on_this_node = {ranks: [rank for rank in ranks if rank in neighbours] for ranks in set(all_writers)}

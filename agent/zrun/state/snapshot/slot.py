@@ -181,7 +181,7 @@ class Slot:
         same as in the previous call is in the slot already, and is skipped.
 
         `later` has the indices of the tensors that the caller will copy itself. The result has (target, source) for
-        each of those. If such a copy fails, the caller must call `distrust`.
+        each of those. If such a copy fails, the caller must call `force_full_copy`.
         """
         unchanged = {index for index, _ in self._fingerprints.items() & (fingerprints or {}).items()}
         # Cleared during the copy, so that nothing is skipped next time if the copy fails.
@@ -205,7 +205,7 @@ class Slot:
         """
         self.digests |= content_ids
 
-    def distrust(self) -> None:
+    def force_full_copy(self) -> None:
         """Have the next `fill` copy every tensor."""
         self._fingerprints = {}
 

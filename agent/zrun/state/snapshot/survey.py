@@ -36,7 +36,7 @@ class SnapshotSurvey:
         self._peers = Peers.from_json(env.get(env.PEERS))
         """Its `nodes` has the (address, port) of each node's agent, by node rank."""
         self.nodes = max(1, len(self._peers.nodes))
-        self.unreachable: list[str] = []
+        self.unreachable_node_errors: list[str] = []
         """The error of each node that did not answer."""
         self._listings = self._ask_all(node for node in range(self.nodes) if node != node_rank)
         """The answer of each other node, by node rank. Its `copies` are the slots and mirrors that the node holds."""
@@ -50,7 +50,7 @@ class SnapshotSurvey:
             try:
                 listings[node] = answer.result()
             except OSError as error:
-                self.unreachable.append(f"the node at {self._peers.nodes[node][0]} did not answer: {error}")
+                self.unreachable_node_errors.append(f"the node at {self._peers.nodes[node][0]} did not answer: {error}")
         return listings
 
     def _ask(self, node: int) -> PeerListing:
@@ -62,7 +62,7 @@ class SnapshotSurvey:
         keys = set(self._local.by_rank)
         for listing in self._listings.values():
             keys.update(SnapshotKey(copy.attempt, copy.step) for copy in listing.copies)
-        return sorted(keys, key=lambda key: key.age)
+        return sorted(keys, key=lambda key: key.newest_first_key)
 
     def ask_writers(self, key: SnapshotKey, layout_id: str) -> dict[int, set[int]]:
         """Ask the nodes again. Return those that share the writing of a snapshot, each with the ranks that it holds.
@@ -73,7 +73,7 @@ class SnapshotSurvey:
         self._listings = self._ask_all(self._listings)
         writers = {self._node_rank: set(self._local.by_rank.get(key, ()))}
         for node, listing in self._listings.items():
-            if listing.writer in {layout_id, WRITER_STARTING}:
+            if listing.disk_write_plan_id in {layout_id, WRITER_STARTING}:
                 writers[node] = {copy.rank for copy in listing.copies if (copy.attempt, copy.step) == key}
         return writers
 
@@ -85,13 +85,16 @@ class SnapshotSurvey:
         local = self._local
         slots = dict(local.by_rank.get(key, {}))
         index = SnapshotIndex(
-            by_rank={key: slots}, files=local.files, worlds=dict(local.worlds), sparse=set(local.sparse)
+            by_rank={key: slots},
+            files=local.files,
+            world_sizes=dict(local.world_sizes),
+            sparse_mirrors=set(local.sparse_mirrors),
         )
         copies = [(node, copy) for node, listing in self._listings.items() for copy in listing.copies]
 
         with SnapshotFiles({}) as files:
             for node, copy in copies:
-                has_whole_copy = copy.rank in slots and (key, copy.rank) not in index.sparse
+                has_whole_copy = copy.rank in slots and (key, copy.rank) not in index.sparse_mirrors
                 if (copy.attempt, copy.step) != key or has_whole_copy:
                     continue
 
@@ -99,8 +102,8 @@ class SnapshotSurvey:
                 with suppress(OSError, CheckpointError):  # the snapshot then turns out to be incomplete
                     header = read_header(files.open(name), name, copy.seal)
                     slots[copy.rank] = RankSnapshot.of(header, name, copy.seal)
-                    index.worlds[key] = header["world_size"]
-                    index.sparse.discard((key, copy.rank))
+                    index.world_sizes[key] = header["world_size"]
+                    index.sparse_mirrors.discard((key, copy.rank))
                     if header.get("absent"):  # the shards that this copy leaves out
-                        index.sparse.add((key, copy.rank))
+                        index.sparse_mirrors.add((key, copy.rank))
         return index

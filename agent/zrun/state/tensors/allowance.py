@@ -73,7 +73,7 @@ def describe_remedy(missing: int) -> str:
 
 
 def is_wanted_back(use: RankMemory) -> bool:
-    return bool(_heartbeats) and _heartbeats[0].memory_wanted(use)
+    return bool(_heartbeats) and _heartbeats[0].must_release_memory(use)
 
 
 def report_staged(size: int) -> None:

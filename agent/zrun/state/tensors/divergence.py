@@ -48,7 +48,7 @@ class WeightWatch:
         diverged: list[Divergence] = []
         for index, checksum in sums.items():
             shard = shards[index]
-            groups = comparison.groups[index]
+            groups = comparison.holders_by_content[index]
             # Only the lowest rank that holds a shard has its groups, so only that rank judges it.
             if shard.name not in weights or not groups:
                 continue

@@ -28,17 +28,17 @@ _HEAD_ELEMENTS: Final = 32
 
 
 class FrozenShard(NamedTuple):
-    """A shard without its data. `shape` is that of the whole tensor, and `local` that of the shard."""
+    """A shard without its data. `shape` is that of the whole tensor, and `local_shape` that of the shard."""
 
     content_id: str
     dtype: torch.dtype
     shape: tuple[int, ...]
     offsets: tuple[int, ...]
-    local: tuple[int, ...]
+    local_shape: tuple[int, ...]
 
     @property
     def bytes(self) -> int:
-        return math.prod(self.local) * self.dtype.itemsize
+        return math.prod(self.local_shape) * self.dtype.itemsize
 
 
 def content_ids(tensors: Sequence[torch.Tensor]) -> list[str]:
@@ -79,11 +79,11 @@ class ModelFiles:
                 # Read the shard's rows whole, since they are consecutive in the file, and then cut the other axes.
                 row_elements = math.prod(shard.shape[1:])
                 first_row = shard.offsets[0]
-                row_count = shard.local[0]
+                row_count = shard.local_shape[0]
                 part = _read(file, entry, first_row * row_elements, row_count * row_elements)
                 part = part.view(-1, *shard.shape[1:])
                 for axis in range(1, len(shard.shape)):
-                    part = part.narrow(axis, shard.offsets[axis], shard.local[axis])
+                    part = part.narrow(axis, shard.offsets[axis], shard.local_shape[axis])
                 content = part.to(via).to(shard.dtype).contiguous()
                 if content_ids([content]) == [shard.content_id]:
                     return content
@@ -95,7 +95,7 @@ class ModelFiles:
 
     def _candidates(self, shard: FrozenShard) -> list[_Candidate]:
         """Return the tensors that have the shard's HEAD. Many layers are sharded alike, and share one search."""
-        place = (shard.dtype, shard.shape, shard.offsets, shard.local)
+        place = (shard.dtype, shard.shape, shard.offsets, shard.local_shape)
         if place not in self._by_head:
             by_head: dict[str, list[_Candidate]] = {}
             for head, candidate in self._read_heads(shard):
@@ -115,7 +115,7 @@ class ModelFiles:
                 continue
             with suppress(OSError), path.open("rb") as file:
                 for entry in alike:
-                    head = _read(file, entry, first_element, min(_HEAD_ELEMENTS, shard.local[-1]))
+                    head = _read(file, entry, first_element, min(_HEAD_ELEMENTS, shard.local_shape[-1]))
                     for via in dict.fromkeys([head.dtype, *intermediate_dtypes]):
                         yield checksums([head.to(via).to(shard.dtype)])[0], _Candidate(path, entry, via)
 
@@ -137,7 +137,7 @@ class StoredShards:
         """Return the shard's content on the CPU, or None if it is missing or corrupt."""
         for path, entry in self._places(shard):
             with suppress(OSError), path.open("rb") as file:
-                content = _read(file, entry, 0, shard.bytes).view(shard.dtype).view(shard.local)
+                content = _read(file, entry, 0, shard.bytes).view(shard.dtype).view(shard.local_shape)
                 if content_ids([content]) == [shard.content_id]:
                     return content
         return None

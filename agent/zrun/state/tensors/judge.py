@@ -4,8 +4,8 @@ Comparing thousands of tensors one by one would take large messages. So tensors 
 and all of one rank's shards of a family are a *unit*. Say that the family is `a` and `b`, and that ranks 0 and 2 both
 hold the first half of each. That half is a *piece*, and the two ranks are its *holders*. Then:
 
-1. `shared` asks both ranks for one digest of their whole unit.
-2. If those differ, `disputed` asks both for a digest of `a` and one of `b`.
+1. `find_shared_units` asks both ranks for one digest of their whole unit.
+2. If those differ, `find_differing_units` asks both for a digest of `a` and one of `b`.
 3. If only `b` differs, `verdicts` has `a` written once, and has rank 2 write its own copy of `b`.
 
 zrun.state.components.comparison carries the messages.
@@ -56,7 +56,7 @@ class _Replicas:
 
 
 class Judge:
-    """Leads one comparison. Call `shared`, `disputed` and `verdicts` in this order.
+    """Leads one comparison. Call `find_shared_units`, `find_differing_units` and `verdicts` in this order.
 
     All arguments and results are lists with one item per rank. `patterns` and `places` are the names and offsets of
     the rank's shards. Each rank's units are numbered, and `units` has the number for each of its shards. Digests
@@ -69,11 +69,11 @@ class Judge:
         self._disputed: set[int] = set()
         """The indices in `_replicas` of those whose digests differ."""
 
-    def shared(self) -> list[list[int]]:
+    def find_shared_units(self) -> list[list[int]]:
         """Return the units that other ranks hold too."""
         return self._units_of(replicas for replicas in self._replicas if len(replicas.holders) > 1)
 
-    def disputed(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
+    def find_differing_units(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
         """Given one digest for each shared unit, return the units that differ between their holders."""
         self._disputed = set()
         for index, replicas in enumerate(self._replicas):

@@ -34,7 +34,7 @@ class StateAllocator:
     on_host: Sequence[str] = ()
     """The names of the tensors that were on the CPU. Only checkpoints up to 0.5.0 have this list."""
 
-    def fits(self, name: str, tensor: torch.Tensor) -> bool:
+    def matches_saved(self, name: str, tensor: torch.Tensor) -> bool:
         """Whether a live tensor has the saved shape, dtype and kind of device."""
         if (tensor.shape, tensor.dtype) != (self.source.shape(name), self.source.dtype(name)):
             return False
@@ -69,11 +69,11 @@ class Loading:
     """What the entries of one `OptimizerState.load` share."""
 
     source: CheckpointReader
-    skip: frozenset[str]
+    skipped_parameters: frozenset[str]
     """The names of the parameters that begin without state."""
-    previous: dict[Any, Any]
+    previous_state: dict[Any, Any]
     """The optimizer's state before the load, whose tensors are filled in place."""
-    taken: set[int]
+    protected_addresses: set[int]
     """The addresses of the tensors that must not be overwritten: the parameters, and those that are filled already.
 
     An optimizer may initialize its state with the parameter itself, or use one tensor for two entries.
@@ -87,13 +87,17 @@ class Loading:
         source = self.source
         existing = _tensors_by_name(previous, key)
         # Reads are normally queued until `source.finish`. Some values need a tensor's content while they are decoded.
-        fill = source.fill if reads_tensors(source.values[key]) else source.start_fill
+        fill = source.read_into_shard if reads_tensors(source.values[key]) else source.start_fill
 
         def tensor(name: str) -> torch.Tensor:
             target = existing.get(name)
-            if target is None or not allocator.fits(name, target) or _address(target) in self.taken:
+            if (
+                target is None
+                or not allocator.matches_saved(name, target)
+                or _address(target) in self.protected_addresses
+            ):
                 target = allocator.allocate(name)
-            self.taken.add(_address(target))
+            self.protected_addresses.add(_address(target))
             fill(make_shard(name, target, Replication.EQUAL))  # only a save looks at the replication
             tensors[name] = target
             return target
@@ -102,7 +106,7 @@ class Loading:
 
 
 def reserved_addresses(parameters: Iterable[torch.Tensor]) -> set[int]:
-    """Return the value with which `Loading.taken` begins."""
+    """Return the value with which `Loading.protected_addresses` begins."""
     return {_address(parameter) for parameter in parameters} | {_NOT_FILLABLE}
 
 

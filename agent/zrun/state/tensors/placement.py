@@ -22,7 +22,7 @@ PREFIX: Final = "device/"
 HOST: Final = torch.device("cpu")
 
 _destinations: Final[Any] = WeakIdKeyDictionary()
-"""For each tensor that `stage` has returned, the device to which its caller should copy it."""
+"""For each tensor that `read_for_later_copy` has returned, the device to which its caller should copy it."""
 
 
 def record(shards: Iterable[Shard], model_device: torch.device) -> dict[str, str]:
@@ -95,7 +95,7 @@ def read(
     return tensor if is_on(tensor, device) else tensor.to(device)
 
 
-def stage(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
+def read_for_later_copy(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
     """Read a tensor for code that copies it later, to `destination_of`. Without a template, it waits on the host."""
     tensor = _read_like(source, name, template)
     set_destination(tensor, find_device(source, name))
@@ -107,7 +107,7 @@ def set_destination(tensor: torch.Tensor, device: torch.device | None) -> None:
 
 
 def destination_of(tensor: torch.Tensor) -> torch.device | None:
-    """Return `find_device` for a tensor from `stage`."""
+    """Return `find_device` for a tensor from `read_for_later_copy`."""
     device: torch.device | None = _destinations.get(tensor)
     return device
 
@@ -115,12 +115,12 @@ def destination_of(tensor: torch.Tensor) -> torch.device | None:
 def _read_like(source: CheckpointReader, name: str, template: torch.Tensor | None) -> torch.Tensor:
     """Read a tensor with the template's sharding and device. Without a template of the saved shape, read it whole."""
     if template is None or is_lazy(template):
-        return source.whole(name)
+        return source.read_whole_tensor(name)
     if tuple(template.shape) != source.shape(name):
-        return source.whole(name).to(template.device)
+        return source.read_whole_tensor(name).to(template.device)
 
     tensor = torch.empty_like(template.detach(), dtype=source.dtype(name), requires_grad=False)
     if source.manifest.omitted is not None:  # the checkpoint may rely on the value that the script has built
         tensor.copy_(template.detach())
-    source.fill(make_shard(name, tensor, Replication.OWN))
+    source.read_into_shard(make_shard(name, tensor, Replication.OWN))
     return tensor

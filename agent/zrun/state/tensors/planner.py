@@ -50,17 +50,17 @@ class Comparison:
         rank 1    [[]]          [(0, 1)]    {}             [(0,)]
     """
 
-    groups: list[list[Ranks]]
+    holders_by_content: list[list[Ranks]]
     """On the lowest rank that holds the shard, all its holders grouped by content. Empty on the others."""
-    equal: list[Ranks]
+    equal_ranks: list[Ranks]
     """The ranks whose shard was verified to equal this rank's, including this rank."""
-    writes: dict[int, str]
+    shards_to_write: dict[int, str]
     """The shards that this rank writes to a checkpoint, and under which name."""
-    writers: list[tuple[int, ...]]
-    """The ranks among the `equal` ones that write the shard to a checkpoint."""
+    writer_ranks: list[tuple[int, ...]]
+    """The ranks among the `equal_ranks` ones that write the shard to a checkpoint."""
 
 
-def assign(
+def assign_writers(
     rank: int,
     shards: Sequence[ShardMetadata],
     verdicts: Sequence[ShardVerdict],
@@ -95,7 +95,7 @@ def assign(
 
 
 def _unpack(verdicts: Sequence[ShardVerdict]) -> tuple[list[Ranks], list[list[Ranks]]]:
-    """Return a Comparison's `equal` and `groups`. Many shards share a verdict, so nothing is unpacked twice."""
+    """Return a Comparison's `equal_ranks` and `holders_by_content`. Many shards share a verdict, so nothing is unpacked twice."""
     unpacked: dict[str, Ranks] = {}
 
     def ranks_of(packed: PackedRanks) -> Ranks:

@@ -146,7 +146,7 @@ class ReadQueue:
 
 def _check_for(source: StoredRange) -> digests.SplitCheck:
     try:
-        return digests.SplitCheck(source.digest, source.end - source.start, source.file.block)
+        return digests.SplitCheck(source.digest, source.end - source.start, source.file.preferred_read_size)
     except ValueError as error:
         raise CheckpointError(f"{source.what}: digest {source.digest[:40]!r} uses an unknown algorithm") from error
 
@@ -155,7 +155,7 @@ def _read_part(source: StoredRange, into: torch.Tensor, part: digests.Part) -> N
     view = view_of(into)[: part.end]
     offset = part.start
     while offset < part.end:
-        count = source.file.read_into(view[offset : offset + source.file.block], source.start + offset)
+        count = source.file.read_into(view[offset : offset + source.file.preferred_read_size], source.start + offset)
         if count == 0:
             raise CheckpointError(f"{source.what}: the file ends at byte {source.start + offset}")
         part.hasher.update(view[offset : offset + count])

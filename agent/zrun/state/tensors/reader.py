@@ -70,10 +70,10 @@ class CheckpointReader:
         """By saving rank: the name of its file, and that file's index."""
         self._open = ExitStack()
         self._frozen_store = StoredShards(store_of(folder) if manifest.omitted else None, rank)
-        self.lacking: list[str] | None = None
+        self.missing_tensors: list[str] | None = None
         """A caller sets this to a list to tolerate omitted tensors that cannot be found.
 
-        `fill` then leaves such a tensor as it is and adds its name here, instead of raising.
+        `read_into_shard` then leaves such a tensor as it is and adds its name here, instead of raising.
         """
         self.model_device = torch.device("cpu")
         """The device of the model that is being restored. The caller sets it, and only placement.py reads it."""
@@ -95,7 +95,7 @@ class CheckpointReader:
         self._open_folder = None
         self._open.close()
 
-    def has(self, name: str) -> bool:
+    def has_tensor(self, name: str) -> bool:
         return name in self.manifest.tensors
 
     def shape(self, name: str) -> tuple[int, ...]:
@@ -104,15 +104,17 @@ class CheckpointReader:
     def dtype(self, name: str) -> torch.dtype:
         return dtype_of(self._entry(name).dtype, name)
 
-    def whole(self, name: str) -> torch.Tensor:
+    def read_whole_tensor(self, name: str) -> torch.Tensor:
         """The whole tensor on the CPU."""
         tensor = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
-        self.fill(Shard.whole(name, tensor))
-        if self.lacking is not None and name in self.lacking:  # `fill` has left the new tensor uninitialized
+        self.read_into_shard(Shard.from_whole_tensor(name, tensor))
+        if (
+            self.missing_tensors is not None and name in self.missing_tensors
+        ):  # `read_into_shard` has left the new tensor uninitialized
             raise self._missing_error(name)
         return tensor
 
-    def fill(self, shard: Shard) -> None:
+    def read_into_shard(self, shard: Shard) -> None:
         """Write the saved values into `shard.local`. Raises CheckpointError or OSError; the shard is then undefined."""
         self.start_fill(shard)
         self.finish()
@@ -122,7 +124,7 @@ class CheckpointReader:
         self._reads.finish()
 
     def start_fill(self, shard: Shard) -> None:
-        """Like `fill`, but the shard is undefined until `finish`, so that several shards are read at once."""
+        """Like `read_into_shard`, but the shard is undefined until `finish`, so that several shards are read at once."""
         name = self._stored_name_of_shard(shard)
         entry = self.manifest.tensors[name]
         if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
@@ -173,16 +175,16 @@ class CheckpointReader:
 
     def _stored_name(self, name: str) -> str:
         """Return the name of this rank's own copy of a tensor if there is one to use, and else the shared name."""
-        if self.same_world and self.has(own := per_rank_name(name, self._rank)):
+        if self.same_world and self.has_tensor(own := per_rank_name(name, self._rank)):
             return own
-        if not self.has(name):
+        if not self.has_tensor(name):
             raise CheckpointError(f"{name} is not in the checkpoint")
         return name
 
     def _stored_name_of_shard(self, shard: Shard) -> str:
         """Like `_stored_name`. But a rank may have several shards of a tensor, and its own copy of only some."""
         name = self._stored_name(shard.name)
-        has_both_names = name != shard.name and self.has(shard.name)
+        has_both_names = name != shard.name and self.has_tensor(shard.name)
         if has_both_names and shard.bytes and not self._has_part(name, shard):
             return shard.name
         return name
@@ -209,7 +211,7 @@ class CheckpointReader:
             pieces = catalog.overlapping(name, shard.offsets, tuple(shard.local.shape))
         else:
             # This is a per-rank copy. `split_rank` turns "weight#rank-1" into ("weight", 1).
-            pieces = catalog.own(*split_rank(name))
+            pieces = catalog.own_copy_pieces(*split_rank(name))
         return [self._locate(name, piece) for piece in pieces]
 
     def _locate(self, name: str, piece: Piece) -> Chunk:
@@ -256,7 +258,7 @@ class CheckpointReader:
         return ModelFiles(self.manifest.omitted.model_files if self.manifest.omitted else ())
 
     def is_available(self, name: str) -> bool:
-        """Whether `whole` can be expected to find all of a tensor. Reads no more than a few elements."""
+        """Whether `read_whole_tensor` can be expected to find all of a tensor. Reads no more than a few elements."""
         entry = self._entry(name)
         shards = [_as_frozen_shard(chunk, entry) for chunk in entry.chunks if chunk.is_omitted]
         return all(self._frozen_store.locate(shard) is not None or self.model_files.may_have(shard) for shard in shards)
@@ -264,8 +266,8 @@ class CheckpointReader:
     def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: Bounds) -> None:
         """Fill in an omitted chunk. Nothing is read if the script has already built the same content in the shard."""
         present = part_of_shard(shard, overlap)
-        # `frozen.local` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
-        if present.shape == frozen.local and content_ids([present]) == [frozen.content_id]:
+        # `frozen.local_shape` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
+        if present.shape == frozen.local_shape and content_ids([present]) == [frozen.content_id]:
             return
 
         content = self._frozen_store.read(frozen)
@@ -273,8 +275,8 @@ class CheckpointReader:
             content = self.model_files.read(frozen)
         if content is not None:
             copy_overlap(chunk, frozen.dtype, shard, overlap, content)
-        elif self.lacking is not None:
-            self.lacking.append(shard.name)
+        elif self.missing_tensors is not None:
+            self.missing_tensors.append(shard.name)
         else:
             raise self._missing_error(shard.name)
 

@@ -8,11 +8,11 @@ from zrun.watch.objects.shards import Shard
 
 @dataclass(frozen=True, slots=True)
 class StateSizes:
-    """Bytes of a training's state. `whole` and `weights` are those of the job, without replicas."""
+    """Bytes of a training's state. `total_bytes` and `weight_bytes` are those of the job, without replicas."""
 
-    whole: int
-    weights: int
-    of_rank: int
+    total_bytes: int
+    weight_bytes: int
+    rank_bytes: int
 
 
 def measure(
@@ -32,10 +32,10 @@ def measure(
 def reserve_bytes(sizes: StateSizes, node_ranks: Collection[int], node_memory: int, *, saves_shards: bool) -> int:
     """Return the room for one save. `saves_shards`: the framework is known not to gather the optimizer's state."""
     # A sharded save may copy each rank's part to its host.
-    node_share = min(sizes.whole, sizes.of_rank * len(node_ranks))
+    node_share = min(sizes.total_bytes, sizes.rank_bytes * len(node_ranks))
     if 0 not in node_ranks:  # torch, Accelerate, DeepSpeed and Lightning all gather on rank 0
         return node_share
     # A state that exceeds the node's memory cannot be gathered there, so the script must be saving it in shards.
-    if saves_shards or sizes.whole > node_memory:
-        return max(node_share, sizes.weights)  # the final model may still be saved whole
-    return sizes.whole
+    if saves_shards or sizes.total_bytes > node_memory:
+        return max(node_share, sizes.weight_bytes)  # the final model may still be saved whole
+    return sizes.total_bytes

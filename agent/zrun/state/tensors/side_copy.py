@@ -63,7 +63,7 @@ class SideStream:
         self._copy = copy
         return copy
 
-    def fence(self) -> None:
+    def order_after_copy(self) -> None:
         """Make the current stream's further work wait for the copy. The host waits only until it is queued."""
         # A forked child lacks the thread that queues the copy, and would wait for it forever.
         if (copy := self._copy) is None or os.getpid() != self._pid:

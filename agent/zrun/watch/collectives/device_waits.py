@@ -58,17 +58,17 @@ class DeviceWaits:
         self._cost_s = 0.0
         """The CPU time that this sample has cost the host."""
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
-        # `hidden` keeps torch.compile from tracing the function.
-        self._run_hidden = dynamo.hidden(self._run)
+        # `hide_from_compiler` keeps torch.compile from tracing the function.
+        self._run_hidden = dynamo.hide_from_compiler(self._run)
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def step_done(self, step: int) -> None:
         if step >= self._next_at:
             self._run_hidden(partial(self._advance, step))
 
     def _run(self, action: Callable[[], None]) -> None:
         """Run an action that calls the device, and count its cost. A graph capture or device error ends the sample."""
-        if self._guard.disabled or self._rank.child:  # a forked child must not call CUDA
+        if self._guard.disabled or self._rank.is_forked_child:  # a forked child must not call CUDA
             return
 
         started = time.thread_time()

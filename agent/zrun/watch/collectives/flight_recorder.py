@@ -37,7 +37,7 @@ class FlightDump:
 
         Only zrun's watcher thread does so. Calls from the training thread, `at_boundary` of a step, are ignored.
         """
-        request = self._rank.heartbeat.flight_asked() if self._rank.heartbeat is not None else 0
+        request = self._rank.heartbeat.flight_dump_request_count() if self._rank.heartbeat is not None else 0
         if at_boundary or request == self._answered or (self.thread is not None and self.thread.is_alive()):
             return
         self._answered = request

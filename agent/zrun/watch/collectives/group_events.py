@@ -56,7 +56,7 @@ class GroupReporter:
                     whole=has_all_ranks,
                     timeout_s=actual_s,
                     limit_s=under_torchrun_s,
-                    libraries=self.timeouts.libraries.get(name, []),
+                    libraries=self.timeouts.creating_packages.get(name, []),
                 )
 
         self._count = len(groups)

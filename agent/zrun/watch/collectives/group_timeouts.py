@@ -35,7 +35,7 @@ class GroupTimeouts:
         """By group name, the timeout with which the group was created."""
         self._longest_s = 0.0
         """The longest timeout that any group so far would have under torchrun."""
-        self.libraries: dict[str, list[str]] = {}
+        self.creating_packages: dict[str, list[str]] = {}
         """By group, the packages through which the script has created it. Each has its own timeout setting."""
 
     def install(self, patches: Patches) -> None:
@@ -80,7 +80,7 @@ class GroupTimeouts:
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
             (timeout,) = (argument for argument in (*args, *kwargs.values()) if isinstance(argument, timedelta))
             self._created[group.group_name] = timeout.total_seconds()
-            self.libraries[group.group_name] = _calling_libraries()
+            self.creating_packages[group.group_name] = _calling_libraries()
             self._longest_s = max(self._longest_s, self.of(group)[1])
 
 
@@ -90,7 +90,7 @@ def _calling_libraries() -> list[str]:
     for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - the documented way to the current frame
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in {"zrun", "torch"}:
-            if UserCode().has(frame.f_code.co_filename):
+            if UserCode().is_user_file(frame.f_code.co_filename):
                 break
             packages.add(package)
     return sorted(packages)

@@ -58,7 +58,9 @@ class Recorder:
         self._library = library  # freeing it would unregister the kernels
         for name, heartbeat_name in OPERATORS.items():
             if patches.uses(f"ops.c10d.{name}"):
-                kernel = dynamo.hidden(self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[heartbeat_name]))
+                kernel = dynamo.hide_from_compiler(
+                    self._kernel(getattr(torch.ops.c10d, name).default, OP_CODE[heartbeat_name])
+                )
                 library.impl(name, kernel, "BackendSelect", with_keyset=True)
 
     def begin(self, rank: RankContext) -> None:

@@ -36,10 +36,10 @@ class _ModuleMarks:
             self._numbers[name] = len(self._numbers) + 1
             self._rank.note(RankEventKind.SHARDED_MODULE, index=self._numbers[name], name=name or _ROOT)
 
-        outer_module = heartbeat.module
-        heartbeat.module = self._numbers.get(name, 0)  # 0 names no module
+        outer_module = heartbeat.sharded_module_number
+        heartbeat.sharded_module_number = self._numbers.get(name, 0)  # 0 names no module
         yield  # `patches.observe` runs FSDP's call here
-        heartbeat.module = outer_module
+        heartbeat.sharded_module_number = outer_module
 
 
 def install_fsdp2(patches: Patches, rank: RankContext) -> None:

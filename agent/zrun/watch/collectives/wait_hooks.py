@@ -98,7 +98,7 @@ class _FinalCallback:
             hooks.register("autograd.graph.Node.register_prehook", root, self._queue)
 
     def _queue(self, _gradients: object) -> None:
-        torch.autograd.Variable._execution_engine.queue_callback(dynamo.hidden(self._run))  # noqa: SLF001 - as DDP does
+        torch.autograd.Variable._execution_engine.queue_callback(dynamo.hide_from_compiler(self._run))  # noqa: SLF001 - as DDP does
 
     def _run(self) -> None:
         if not self.has_run:

@@ -62,8 +62,8 @@ class GpuMemoryReader:
         if readings:
             self._fullest = min(readings, key=lambda device: readings[device].limit - readings[device].peak)
             heartbeat.put_gpu_memory(readings[self._fullest])
-            if self._rank.phase()[0] is Phase.STEP and not self._rank.over:
-                self._rank.part(GpuMemoryHistory).add(heartbeat.completed(), readings[self._fullest])
+            if self._rank.phase()[0] is Phase.STEP and not self._rank.has_script_ended:
+                self._rank.part(GpuMemoryHistory).add(heartbeat.completed_step(), readings[self._fullest])
 
     def _read(self, device: int) -> GpuMemory | None:
         """Return None if the rank does not use this device."""

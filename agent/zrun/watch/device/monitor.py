@@ -61,7 +61,7 @@ class DeviceMonitor:
     def _run(self, heartbeat: HeartbeatWriter, device: torch.device) -> None:
         module = torch.get_device_module(device)  # such as torch.cuda
         try:
-            while not self._rank.over:
+            while not self._rank.has_script_ended:
                 if time.monotonic() - heartbeat.host_moved_at() >= _HOST_STILL_S and not self._aborting:
                     module.set_device((self._markers.device() or device).index)
                     self._sample(heartbeat, module)

@@ -27,7 +27,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             record(error)
 
     # Python's audit events announce signals and child processes, such as `os.kill` and `subprocess.Popen`.
-    patches.listen(check)
+    patches.on_audit_events(check)
     # Methods such as `ProcessGroup.barrier` and `Store.set` have no such event. They check when they are looked up,
     # which adds no frame to the call. The collective recorder cannot do this, because its native form runs no Python.
     for target in patches.targets(Kind.WRAPPER):
@@ -50,7 +50,7 @@ class _Recorder:
         rank = self._rank
         trace = error.__traceback__
         # Only the main thread of the rank itself counts, not a forked child, and only until the script is over.
-        if trace is None or rank.over or rank.child or threading.get_ident() != self._main:
+        if trace is None or rank.has_script_ended or rank.is_forked_child or threading.get_ident() != self._main:
             return
         # An exception for control flow, such as StopIteration, is no failure. Neither is `sys.exit(0)`.
         if isinstance(error, unwinding.FOR_CONTROL) or not report.is_failure(error):
@@ -64,7 +64,7 @@ class _Recorder:
         handler = (trace.tb_frame.f_code, trace.tb_lasti, type(error))
         if handler in self._analyzed:
             return
-        is_reported = rank.reported_error == report.serial_of(error)
+        is_reported = rank.reported_error_serial == report.serial_of(error)
         if is_reported:
             return
         self._analyzed.add(handler)
@@ -74,4 +74,4 @@ class _Recorder:
         if outcome is not Outcome.CAUGHT:
             report.send(rank, error, final=False)  # the operation may kill this rank too
         if outcome is Outcome.LEAVES:  # it is certain to end the script, so search for a bad sample now
-            report.investigate(rank, error)
+            report.search_bad_sample(rank, error)

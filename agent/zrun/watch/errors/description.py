@@ -65,7 +65,12 @@ def describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, A
         trace = "\n".join(["Traceback (most recent call last):", *findings.frames])
     if death not in trace:
         trace += f"\nRuntimeError: {death}\n"
-    fields = {"exception": "RuntimeError", "message": death, "traceback": trace, "where": user_line(findings.places)}
+    fields = {
+        "exception": "RuntimeError",
+        "message": death,
+        "traceback": trace,
+        "where": user_line(findings.frame_locations),
+    }
     # These fields describe what the rank was doing, and not the worker. They are reset to None.
     unrelated = ["outage", "step_data", "data", "epoch"]
     if not findings.keeps_batch:

@@ -35,7 +35,7 @@ _WITHOUT_ERRNO: Final = re.compile(
 _SHARED_MEMORY: Final = re.compile(r"</torch_|shared memory", re.IGNORECASE)
 """A full /dev/shm gives ENOSPC too, but is not a full disk."""
 _FINDING: Final = "_zrun_failed_write"
-"""The attribute of an exception in which `examine` caches its result."""
+"""The attribute of an exception in which `find_failed_write` caches its result."""
 _REMEMBERED_FOLDERS: Final = 16
 _written_folders: dict[str, None] = {}
 """An ordered set, with the most recently used folder last."""
@@ -56,7 +56,7 @@ def remember_folder(folder: Path) -> None:
         _written_folders.pop(name, None)
 
 
-def examine(errors: Sequence[BaseException], target: object = None) -> FailedWrite | None:
+def find_failed_write(errors: Sequence[BaseException], target: object = None) -> FailedWrite | None:
     """Return the failed write in a chain of exceptions, if a lack of space may be its cause.
 
     `target` is the path that the script was writing, if the caller knows it. The result is cached on the exception,
@@ -96,7 +96,7 @@ def describe(errors: Sequence[BaseException]) -> dict[str, Any]:
         the cause is unknown                      those folders and WRITE_FAILED; with a known file, also an outage
     """
     try:
-        write = examine(errors)
+        write = find_failed_write(errors)
     except Exception:  # an exception's own code may fail, and must not cost the report
         return {}
     if write is None:

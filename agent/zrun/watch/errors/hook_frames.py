@@ -10,7 +10,10 @@ from typing import Final
 from zrun.core.hooks import dynamo
 from zrun.watch.guard import Guard
 
-_HOOK_ENTRIES: Final = (dynamo.wrap(print, print).__code__, dynamo.observed(print, print, Guard("", print)).__code__)
+_HOOK_ENTRIES: Final = (
+    dynamo.wrap(print, print).__code__,
+    dynamo.wrap_with_observer(print, print, Guard("", print)).__code__,
+)
 """The code of zrun's two kinds of wrapper, taken from dummy wrappers around `print`.
 
 All wrappers share this code, and have the function that they wrap in the variable `original`.

@@ -48,7 +48,7 @@ _serials: Final = itertools.count(1)
 # Reading an exception
 
 
-def chain(error: BaseException) -> list[BaseException]:
+def exception_chain(error: BaseException) -> list[BaseException]:
     """Return the exception chain, root first and `error` last.
 
     It omits wrappers that only carry a remote traceback, and exceptions from earlier steps in whose except clause the
@@ -94,21 +94,23 @@ def exit_code_of(error: BaseException) -> int:
 
 def is_failure(error: BaseException) -> bool:
     """Return whether `error` is a fault, and not an exit with code 0, a deliberate exit or an end by the agent."""
-    return exit_code_of(error) != 0 and not isinstance(chain(error)[0], EndedByAgent) and not is_own_exit(error)
+    return (
+        exit_code_of(error) != 0 and not isinstance(exception_chain(error)[0], EndedByAgent) and not is_own_exit(error)
+    )
 
 
 def is_own_exit(error: BaseException) -> bool:
     """Whether this is a deliberate exit of a command such as `zrun python tool.py`, whose status is passed on."""
     rank = current_rank()
-    if not rank.passes_status or any(isinstance(link, EndedByAgent) for link in chain(error)):
+    if not rank.passes_status or any(isinstance(link, EndedByAgent) for link in exception_chain(error)):
         return False
-    has_stepped = rank.heartbeat is not None and rank.heartbeat.completed() > 0
-    return own_exit.is_chosen(chain(error), exit_code_of(error), has_stepped=has_stepped)
+    has_stepped = rank.heartbeat is not None and rank.heartbeat.completed_step() > 0
+    return own_exit.is_chosen(exception_chain(error), exit_code_of(error), has_stepped=has_stepped)
 
 
 def describe(error: BaseException) -> dict[str, Any]:
     """Return the fields of an error report."""
-    return describe_chain(chain(error), exit_code_of(error))
+    return describe_chain(exception_chain(error), exit_code_of(error))
 
 
 def _describe_safely(error: BaseException) -> dict[str, Any]:
@@ -123,7 +125,7 @@ def _describe_safely(error: BaseException) -> dict[str, Any]:
             "traceback": None,
             "exit_code": exit_code_of(error),
         }
-    return fields | describe_dead_worker(chain(error), fields["traceback"] or "")
+    return fields | describe_dead_worker(exception_chain(error), fields["traceback"] or "")
 
 
 # The stages of its report
@@ -136,7 +138,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     """
     heartbeat = rank.heartbeat
     current_step = heartbeat.step() if heartbeat else None
-    root = chain(error)[0]
+    root = exception_chain(error)[0]
 
     recorded: dict[str, Any] | None = getattr(root, _RAISED_IN, None)
     if recorded is not None:
@@ -155,10 +157,10 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         **describe_step(rank),
         "reached": current_step,
         "batch": heartbeat.batch() if heartbeat else None,
-        "collective": heartbeat.collective() if heartbeat else None,
-        "device_step": rank.device_steps.finished if rank.device_steps else None,
-        "boundary": rank.boundary,  # the last step after which zrun could have saved
-        "data": rank.part(StepData).contents(),
+        "collective": heartbeat.current_collective_name() if heartbeat else None,
+        "device_step": rank.device_steps.last_finished_step if rank.device_steps else None,
+        "boundary": rank.last_savable_step,  # the last step after which zrun could have saved
+        "data": rank.part(StepData).describe_batch(),
         "epoch": rank.part(StepData).epoch_place(),
     }
     try:
@@ -169,14 +171,14 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
 
 
 def has_origin(error: BaseException) -> bool:
-    return hasattr(chain(error)[0], _RAISED_IN)
+    return hasattr(exception_chain(error)[0], _RAISED_IN)
 
 
 def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     """Send an error report: `final` once the exception has left the script, and preliminary while it unwinds."""
-    rank.reported_error = serial_of(error)
-    rank.over = rank.over or final
-    if rank.notes is None:
+    rank.reported_error_serial = serial_of(error)
+    rank.has_script_ended = rank.has_script_ended or final
+    if rank.event_writer is None:
         return
     fields = {**record_origin(rank, error), **_describe_safely(error)}
     rank.note(
@@ -186,18 +188,18 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
         rank.raise_flag(Flag.ERROR_REPORT)
 
 
-def investigate(rank: RankContext, error: BaseException) -> None:
+def search_bad_sample(rank: RankContext, error: BaseException) -> None:
     """Search for the bad sample behind an error that is known to end the script, and add it to the report."""
-    if samples.has_postponed(errors := chain(error)):
+    if samples.has_postponed(errors := exception_chain(error)):
         send(rank, error, final=False)  # the search may be slow, or may crash
-        samples.investigate(errors)
+        samples.run_deferred_tasks(errors)
         send(rank, error, final=False)
 
 
 def send_final(rank: RankContext, error: BaseException, before: Callable[[], None]) -> None:
     """Run `before`, then send the final error report, both out of the reach of signal handlers."""
-    rank.over = True
-    retry_if_interrupted(lambda: investigate(rank, error))  # on this thread, to which the dataset may be bound
+    rank.has_script_ended = True
+    retry_if_interrupted(lambda: search_bad_sample(rank, error))  # on this thread, to which the dataset may be bound
 
     def write() -> None:
         before()
@@ -211,14 +213,14 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
 
 def send_finished(rank: RankContext, status: int) -> None:
     """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
-    rank.over = True
-    completed_steps = rank.heartbeat.completed() if rank.heartbeat is not None else 0
+    rank.has_script_ended = True
+    completed_steps = rank.heartbeat.completed_step() if rank.heartbeat is not None else 0
     if rank.heartbeat is not None and completed_steps and not rank.has_flag(Flag.USES_SESSION):
         rank.heartbeat.begin_step(completed_steps, None)  # the step announced as next never started
     rank.enter_phase(Phase.DONE)
     rank.raise_flag(Flag.FINISHED)
     # Withdraw a preliminary report. The watcher may have seen the exception that an argument parser was handling.
-    if status and rank.reported_error:
+    if status and rank.reported_error_serial:
         rank.note(RankEventKind.HANDLED)
     rank.note(RankEventKind.FINISHED, exit_code=status)
 
@@ -248,7 +250,7 @@ def install_thread_hook(patches: Patches, rank: RankContext) -> None:
         rank.note(RankEventKind.THREAD_ENDED, **fields, thread=name)
 
     def excepthook(original: Callable[[threading.ExceptHookArgs], object], ended: threading.ExceptHookArgs) -> None:
-        if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.child:
+        if ended.exc_value is not None and not isinstance(ended.exc_value, SystemExit) and not rank.is_forked_child:
             report(ended.exc_value, ended.thread.name if ended.thread is not None else "")
         original(ended)
 

@@ -3,7 +3,7 @@
 Each fact is a *mark*, an attribute of the exception. Its type and message stay as they are.
 
 The hooks on torch's loader mark a sample that raises. If a whole batch fails, finding the sample takes a search, which
-is slow and may change the script's objects. So `postpone` leaves that search on the exception, and `investigate` runs
+is slow and may change the script's objects. So `defer_until_fatal` leaves that search on the exception, and `run_deferred_tasks` runs
 it once the exception is known to end the script.
 """
 
@@ -77,7 +77,7 @@ class _Postponed(list[Callable[[BaseException], None]]):
         return list, ()  # a script may pickle the exception
 
 
-def postpone(error: BaseException, task: Callable[[BaseException], None]) -> None:
+def defer_until_fatal(error: BaseException, task: Callable[[BaseException], None]) -> None:
     """Have `task(error)` called if the error turns out to be fatal.
 
     The task is stored on the error, so it must not hold the error itself: that would make a reference cycle.
@@ -89,7 +89,7 @@ def has_postponed(errors: list[BaseException]) -> bool:
     return any(vars(error).get(_POSTPONED_MARK) for error in errors)
 
 
-def investigate(errors: list[BaseException]) -> None:
+def run_deferred_tasks(errors: list[BaseException]) -> None:
     """Run the postponed tasks of a fatal chain. The global generators are kept, since a `finally` may save them."""
     from zrun.watch.objects.global_states import preserve_states
 

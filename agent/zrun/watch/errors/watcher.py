@@ -80,7 +80,7 @@ class Watcher:
             signals = wait_for_signals()
             if signals is None:  # the guard has disabled the wait after an error
                 time.sleep(self._wait_s)
-            rank.beat()
+            rank.report_alive()
             dump_stacks(signals or b"")
             with contextlib.suppress(ResumeRiskError):  # already reported: the coordinator ends the job
                 rank.poll(at_boundary=False)
@@ -113,11 +113,11 @@ class Watcher:
         if error is not None:
             self._report_exception(error, serial)
             self._report_outcome(error, serial)
-        elif self._rank.reported_error and not self._rank.over:
+        elif self._rank.reported_error_serial and not self._rank.has_script_ended:
             self._withdraw_report()
 
     def _is_reportable(self, error: BaseException) -> bool:
-        if self._rank.over:  # the script has ended
+        if self._rank.has_script_ended:  # the script has ended
             return False
         if self._rank.catches_errors:  # zrun itself will catch it
             return False
@@ -129,7 +129,7 @@ class Watcher:
 
     def _report_exception(self, error: BaseException, serial: int) -> None:
         """Send the preliminary report, unless the agent has it already."""
-        if self._rank.reported_error != serial:
+        if self._rank.reported_error_serial != serial:
             report.send(self._rank, error, final=False)
             self._fatal_serial = self._caught_serial = 0
 
@@ -140,17 +140,17 @@ class Watcher:
             return
         self._analyzed = position
         outcome = unwinding.predict_safely(error, self._main_thread_id, self._script)
-        if self._rank.over:
+        if self._rank.has_script_ended:
             return
 
         if outcome is Outcome.LEAVES:
             self._fatal_serial = serial
-            report.investigate(self._rank, error)  # searches for a bad sample
+            report.search_bad_sample(self._rank, error)  # searches for a bad sample
             self._rank.note(RankEventKind.LEAVING)
         elif outcome is Outcome.CAUGHT and self._caught_serial != serial:
             self._caught_serial = serial
             self._rank.note(RankEventKind.CAUGHT)
 
     def _withdraw_report(self) -> None:
-        self._rank.reported_error = self._fatal_serial = self._caught_serial = 0
+        self._rank.reported_error_serial = self._fatal_serial = self._caught_serial = 0
         self._rank.note(RankEventKind.HANDLED)

@@ -30,7 +30,7 @@ class WorkerFindings(NamedTuple):
     """Whether the failure report may name the rank's current batch, because the worker was reading that very batch."""
 
     @property
-    def places(self) -> list[tuple[str, int]]:
+    def frame_locations(self) -> list[tuple[str, int]]:
         """The file and the line number of each frame."""
         return remote.frames_in("\n".join(self.frames))
 

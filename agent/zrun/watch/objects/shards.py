@@ -40,7 +40,7 @@ class Shard:
     copies: Replication
 
     @classmethod
-    def whole(cls, name: str, tensor: torch.Tensor) -> "Shard":
+    def from_whole_tensor(cls, name: str, tensor: torch.Tensor) -> "Shard":
         """Return a shard that covers all of a plain tensor."""
         return cls(name, tuple(tensor.shape), (0,) * tensor.dim(), tensor, Replication.OWN)
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def each(objects: Any) -> list[Any]:
+def as_object_list(objects: Any) -> list[Any]:
     """The objects that a script has given singly, as a list or as a mapping. None gives none."""
     if isinstance(objects, Mapping):
         return list(objects.values())

@@ -24,5 +24,5 @@ def install(patches: Patches, rank: RankContext) -> None:
         if phase is Phase.SETUP:
             rank.enter_phase(Phase.BOOT)
 
-    patches.listen(before_import)
+    patches.on_audit_events(before_import)
     when_imported("torch", lambda _: patches.remove())

@@ -20,7 +20,7 @@ def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> Non
     """
     version = getattr(sys.modules[module.__name__.partition(".")[0]], "__version__", "")
     problem = versions.describe_untested(library, version)
-    if not problem or rank.rank != 0 or rank.child:
+    if not problem or rank.rank != 0 or rank.is_forked_child:
         return
 
     is_resume = rank.attempt > 1

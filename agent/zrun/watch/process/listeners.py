@@ -16,7 +16,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if sock.type == socket.SOCK_STREAM and sock.fileno() >= 0 and not _of_multiprocessing(address):
             rank.note(RankEventKind.BOUND, inode=os.fstat(sock.fileno()).st_ino)
 
-    patches.listen(Guard("tracking of servers", rank.warn).wrap(bound))
+    patches.on_audit_events(Guard("tracking of servers", rank.warn).wrap(bound))
 
 
 def _of_multiprocessing(address: object) -> bool:

@@ -62,7 +62,7 @@ def trains_itself(rank: RankContext) -> bool:
     """Whether this process trains. Without a heartbeat it is unmonitored, and True leaves its children alone."""
     if rank.heartbeat is None or has_group_or_session(rank):
         return True
-    if not rank.heartbeat.completed():  # it has taken no step
+    if not rank.heartbeat.completed_step():  # it has taken no step
         return False
     # A script that has taken steps, and now waits in mp.spawn, had only tried out its model.
     has_handed_over = bool(workers) and awaits_torch_spawn()
@@ -108,7 +108,7 @@ class ScriptChildren:
             self._warn_if_unwatched()
         elif earlier_trainers:
             # The children have ended. Their time must not count as a stall when hang detection resumes.
-            self._rank.progressed()
+            self._rank.report_progress()
             self._rank.lower_flag(Flag.REPLACED)
 
     def _find_trainers(self) -> list[Proc]:

@@ -28,7 +28,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     folder = Path(env.get(env.SHM_DIR))
     guard = Guard("shared memory tracking", rank.warn)
     patches.observe("shm_open", functools.partial(_shm_open, folder), guard)
-    patches.listen(guard.wrap(functools.partial(_before_bind, folder)))
+    patches.on_audit_events(guard.wrap(functools.partial(_before_bind, folder)))
 
 
 def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:

@@ -37,7 +37,7 @@ class Termination:
 
     def _should_signal(self) -> bool:
         command = self._rank.command
-        if command is not None and (command.has_launched() or command.running()):
+        if command is not None and (command.has_launched() or command.running_takeovers()):
             return False  # zrun has taken over a launcher that the script ran, and that job has a stop of its own
         if self._rank.has_own_peers:
             return True  # the script is rank 0 of a group with its children

@@ -51,13 +51,13 @@ class BackwardLoss:
 
         self.scaling = LossScaling(self._is_plain_training)
         """Maps a loss that was multiplied by a loss scale, as by GradScaler, back to the unscaled one."""
-        self.passes = 0
+        self.backward_count = 0
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
-        self.latest: torch.Tensor | None = None
+        self.last_unscaled_loss: torch.Tensor | None = None
         """The unscaled scalar of the last backward pass, until its update is done."""
 
         self._in_backward = False
-        # Updates are numbered by `_steps.calls`, the count of finished `optimizer.step()` calls. After six such calls,
+        # Updates are numbered by `_steps.step_call_count`, the count of finished `optimizer.step()` calls. After six such calls,
         # the next backward passes and the `optimizer.step()` that applies them all belong to update 6.
         self._summed_update: int | None = None
         """The update whose sum is open: it has scalars in the queue, but no end mark yet."""
@@ -78,7 +78,7 @@ class BackwardLoss:
         """Wrap a method that returns a loss times the loss scale."""
         scaled = original(scaler, *args, **kwargs)
         # The loss is the first argument, by position or by keyword.
-        self._guarded(self.scaling.remember, scaled, next(iter((*args, *kwargs.values())), None))
+        self._guarded(self.scaling.record_scaled_loss, scaled, next(iter((*args, *kwargs.values())), None))
         return scaled
 
     def create_scaler(self, original: Callable[..., None], scaler: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -87,7 +87,7 @@ class BackwardLoss:
         self._guarded(self.scaling.scalers.add, scaler)
 
     def begin_update(self, _optimizer: object) -> None:
-        self._entered_update = self._steps.calls
+        self._entered_update = self._steps.step_call_count
 
     def end_step(self, step: int) -> None:
         if self._summed_update is not None:
@@ -99,7 +99,7 @@ class BackwardLoss:
         The training thread does the first, `at_boundary` of a step or phase. The watcher's thread does the second, so
         that training does not wait for a write. Once the script has ended, nothing is held back.
         """
-        if self._rank.over:  # the script has ended
+        if self._rank.has_script_ended:  # the script has ended
             if at_boundary:
                 self._guarded(self._flush)
             self._recorder.flush(older_than_s=0.0)
@@ -124,7 +124,7 @@ class BackwardLoss:
             return result
         if of_engine:
             # The engine's result has no loss scale, so it is registered as its own unscaled value.
-            self._guarded(self.scaling.remember, result, result)
+            self._guarded(self.scaling.record_scaled_loss, result, result)
             self._guarded(self._add, result)
         else:
             self._guarded(self._add, args[0] if args else kwargs.get("tensors"))
@@ -132,7 +132,7 @@ class BackwardLoss:
 
     def _guarded(self, action: Callable[..., object], *args: Any) -> None:
         """Run `action`, unless this is a fork of the rank. An error switches the feature off, with a warning."""
-        if self._guard.disabled or self._rank.child:
+        if self._guard.disabled or self._rank.is_forked_child:
             return
         try:
             action(*args)
@@ -154,17 +154,17 @@ class BackwardLoss:
         if not self._is_plain_training():
             return
 
-        self.passes += 1
+        self.backward_count += 1
         if not self._training.step:
             # Many backward passes without a step suggest an optimizer that zrun cannot see.
-            missing_optimizer.check(self._rank, self.passes)
+            missing_optimizer.check(self._rank, self.backward_count)
 
         if self._summed_update is not None:
             self._end_uncounted_update()
 
         # A backward pass inside `optimizer.step()` comes from its closure. L-BFGS calls that many times in an update,
         # and only the first loss counts. GradScaler does not support closures, so it rules this case out.
-        update = self._steps.calls
+        update = self._steps.step_call_count
         is_inside_update = self._entered_update == update
         in_closure = is_inside_update and not self.scaling.is_in_use()
         if in_closure and self._summed_update is not None:
@@ -176,7 +176,7 @@ class BackwardLoss:
             if is_loss(root):
                 # `scalars` maps names to values. It has the key BACKWARD_LOSS if the unscaled loss is known.
                 scalars = self.scaling.describe(root)
-                self.latest = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
+                self.last_unscaled_loss = scalars[BACKWARD_LOSS].detach() if BACKWARD_LOSS in scalars else None
                 # The step is given as 0, because only the end mark carries it.
                 self._reports.submit(0, scalars)
                 self._summed_update = update
@@ -186,20 +186,20 @@ class BackwardLoss:
 
         A GAN updates two optimizers in each step, and only one of them counts the steps.
         """
-        if self._summed_update is not None and self._summed_update != self._steps.calls:
+        if self._summed_update is not None and self._summed_update != self._steps.step_call_count:
             self._end_update(self._training.step)
 
     def _end_update(self, step: int) -> None:
         self._summed_update = None
         self._entered_update = None
-        self.scaling.results.clear()
-        self.latest = None
+        self.scaling.scaled_losses.clear()
+        self.last_unscaled_loss = None
         self._reports.submit(step, {})  # the end mark
 
     def _flush(self) -> None:
         if is_capturing():
             return
-        if self._rank.over:
+        if self._rank.has_script_ended:
             self._end_uncounted_update()
             self._reports.flush(wait=True)
         elif self._training.in_training_thread():
@@ -212,7 +212,7 @@ _installed: list[BackwardLoss] = []
 
 def latest_loss() -> torch.Tensor | None:
     """Return the scalar of the last backward pass, if a plain loop has made one for the coming update."""
-    return _installed[0].latest if _installed else None
+    return _installed[0].last_unscaled_loss if _installed else None
 
 
 def used_scalers() -> list[Any]:

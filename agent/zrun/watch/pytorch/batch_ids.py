@@ -56,7 +56,7 @@ class BatchNamer:
 
         This generator surrounds one read. At its `yield`, it is sent the batch's content and the read's exception.
         """
-        if self._rank.names_batches:
+        if self._rank.session_sets_batch_ids:
             self._guard.disabled = True  # a Session names them from now on
             return
         if not record.in_training_thread or self._is_in_stream:
@@ -65,7 +65,7 @@ class BatchNamer:
         self._indices = None
         self._reading = None
         # A stream's batch has no name yet, so for a stream this only stops showing the previous batch.
-        if record.in_workers or record.is_stream:
+        if record.indices_in_workers or record.is_stream:
             self._show_awaited(iterator, record.indices)
 
         self._is_in_stream = record.is_stream
@@ -87,8 +87,8 @@ class BatchNamer:
 
     def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
         """Show the batch whose indices torch has just taken from the sampler, if the rank will load it itself."""
-        loads_indices_itself = not record.in_workers and not record.is_stream
-        if loads_indices_itself and record.in_training_thread and not self._rank.names_batches:
+        loads_indices_itself = not record.indices_in_workers and not record.is_stream
+        if loads_indices_itself and record.in_training_thread and not self._rank.session_sets_batch_ids:
             self._show_awaited(iterator, record.indices)
         return indices
 
@@ -104,34 +104,38 @@ class BatchNamer:
     def _pass_on_received(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and have those shown and recorded.
 
-        Usually that is the batch just read. The pass's ReadAhead holds it back if a prefetcher is `ahead` by 1 or more.
+        Usually that is the batch just read. The pass's ReadAhead holds it back if a prefetcher is `prefetch_depth` by 1 or more.
         """
         received_batches = self._received
         # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks. Their batches are
-        # only collected, in the list `diverted`.
-        if received_batches.diverted is not None:
+        # only collected, in the list `diverted_batches`.
+        if received_batches.diverted_batches is not None:
             if self._reading is not None:
-                received_batches.diverted.append(self._reading)
+                received_batches.diverted_batches.append(self._reading)
             return
 
-        # `record.parts` holds what the listeners keep for this pass, by class.
-        if ReadAhead not in record.parts:
+        # `record.listener_data` holds what the listeners keep for this pass, by class.
+        if ReadAhead not in record.listener_data:
             if self._reading is None and record.indices is None:  # nothing is known of any batch of this pass
                 self._rank.show_batch(None)
                 return
-            record.parts[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
+            record.listener_data[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
 
-        read_ahead = record.parts[ReadAhead]
-        training = not (record.is_evaluation or self._rank.rereading)  # a resume rereads batches to skip them
+        read_ahead = record.listener_data[ReadAhead]
+        training = not (
+            record.is_evaluation or self._rank.is_replaying_batches
+        )  # a resume rereads batches to skip them
 
-        if read_ahead.ahead is None:
-            learn_from_caller(read_ahead)  # sets `ahead` if the stack shows a plain `for` loop or a framework's loader
-        # Failing that, ReadAhead infers `ahead` from the autograd work between the reads, which `computed()` counts.
+        if read_ahead.prefetch_depth is None:
+            learn_from_caller(
+                read_ahead
+            )  # sets `prefetch_depth` if the stack shows a plain `for` loop or a framework's loader
+        # Failing that, ReadAhead infers `prefetch_depth` from the autograd work between the reads, which `computation_counts()` counts.
         # Outside training there is no such work, so assume that there is no prefetcher.
-        if not training and read_ahead.ahead is None:
-            read_ahead.ahead = 0
+        if not training and read_ahead.prefetch_depth is None:
+            read_ahead.prefetch_depth = 0
 
-        handed_out = read_ahead.received(self._reading, received_batches.computed())
+        handed_out = read_ahead.record_read(self._reading, received_batches.computation_counts())
         received_batches.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)
         if ends_pass and training:
             for listener in self._training.epoch_listeners:

@@ -33,7 +33,7 @@ class LoaderWorker:
     init_fn: Callable[[int], None] | None
     collate_fn: Callable[..., Any]
     is_batched: bool
-    requests: dict[int, list[int]]
+    undelivered_batches: dict[int, list[int]]
     """The indices of the batches that it has not delivered, by torch's number for them."""
     is_awaited: bool
     """The rank was waiting for one of those batches."""

@@ -20,10 +20,10 @@ class DatasetNames:
         self._datasets: list[weakref.ref[Any]] = []
 
     def add(self, dataset: Any) -> None:
-        self._remember(innermost(dataset))
+        self._remember(unwrap_subsets(dataset))
 
     def name(self, dataset: Any, sampler: Any) -> str:
-        dataset = innermost(dataset)
+        dataset = unwrap_subsets(dataset)
         parts = [type(dataset).__name__, _length(dataset)]
         if shuffles(sampler):
             parts.append("shuffled")
@@ -36,7 +36,7 @@ class DatasetNames:
         alive = [other for reference in self._datasets if (other := reference()) is not None]
         if not any(other is dataset for other in alive):
             alive.append(dataset)
-        self._datasets = [weakly(other) for other in alive]
+        self._datasets = [weak_reference(other) for other in alive]
         return alive
 
     def _number_of(self, dataset: Any) -> int:
@@ -46,7 +46,7 @@ class DatasetNames:
         return alike.index(id(dataset)) + 1
 
 
-def innermost(dataset: Any) -> Any:
+def unwrap_subsets(dataset: Any) -> Any:
     """Return the dataset inside any Subset."""
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
@@ -54,7 +54,7 @@ def innermost(dataset: Any) -> Any:
 
 
 def innermost_index(dataset: Any, index: int) -> int:
-    """Return which sample of `innermost(dataset)` an index stands for."""
+    """Return which sample of `unwrap_subsets(dataset)` an index stands for."""
     while isinstance(dataset, Subset):
         index = int(dataset.indices[index])
         dataset = dataset.dataset
@@ -80,7 +80,7 @@ def shuffles(sampler: Any) -> bool:
     return False
 
 
-def weakly(value: object) -> Any:
+def weak_reference(value: object) -> Any:
     try:
         return weakref.ref(value)
     except TypeError:  # such as a list

@@ -47,9 +47,9 @@ class DeadWorkers:
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
         """Remember the iterator at the first request of a pass, if it has workers. `record` will have their indices."""
-        # `record.parts` has each listener's own state for the pass. Here it only marks the pass as seen.
-        if DeadWorkers not in record.parts:
-            record.parts[DeadWorkers] = True
+        # `record.listener_data` has each listener's own state for the pass. Here it only marks the pass as seen.
+        if DeadWorkers not in record.listener_data:
+            record.listener_data[DeadWorkers] = True
             if iterator._num_workers:
                 self._passes[iterator] = record
 
@@ -78,7 +78,7 @@ class DeadWorkers:
         for iterator, record in list(self._passes.items()):
             if not iterator._shutdown:
                 workers += self._workers_of(iterator, record, is_read=iterator is reading)
-        samples.postpone(error, partial(self._examine, workers))
+        samples.defer_until_fatal(error, partial(self._examine, workers))
 
     def _workers_of(self, iterator: Any, record: PassRecord, *, is_read: bool) -> list[LoaderWorker]:
         describe_read = None
@@ -101,7 +101,9 @@ class DeadWorkers:
                 init_fn=iterator._worker_init_fn,
                 collate_fn=iterator._collate_fn,
                 is_batched=iterator._auto_collation,
-                requests={task: samples.as_numbers(record.in_workers.get(task)) for task in undelivered},
+                undelivered_batches={
+                    task: samples.as_numbers(record.indices_in_workers.get(task)) for task in undelivered
+                },
                 is_awaited=is_read and iterator._rcvd_idx in undelivered,
                 describe_read=describe_read,
             )
@@ -113,13 +115,13 @@ class DeadWorkers:
         crashed = [worker for worker in workers if worker.has_crashed]
         if not crashed:
             return
-        worker = min(crashed, key=lambda candidate: min(candidate.requests, default=0))
+        worker = min(crashed, key=lambda candidate: min(candidate.undelivered_batches, default=0))
 
         # The error report normally omits the rank's current batch, which has nothing to do with the worker. It keeps it
         # if a Session was waiting for that batch from this worker, so that the batch can be skipped later.
-        keeps_batch = self._rank.names_batches and worker.is_awaited
+        keeps_batch = self._rank.session_sets_batch_ids and worker.is_awaited
         worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
-        indices = [index for request in worker.requests.values() for index in request]
+        indices = [index for request in worker.undelivered_batches.values() for index in request]
         if not indices or samples.sample_of(error) is not None:
             return
         index = find_crashing_sample(worker, indices, prepare=self._write_stack_at_crash)

@@ -53,8 +53,8 @@ class DispatchNamer:
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Wrap the dispatcher's `__iter__`. `_advancing` tells `fetch` which pass it is being called for."""
         batches = original(loader)
-        # `names_batches` means that a Session gives the batches their ids.
-        if self._rank.names_batches or not self._observers.training.in_training_thread():
+        # `session_sets_batch_ids` means that a Session gives the batches their ids.
+        if self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             yield from batches
             return
 
@@ -76,18 +76,18 @@ class DispatchNamer:
         # After a resume, the dispatcher fetches its first `skip_batches` rounds without yielding them.
         share = current.shares.get(loader.skip_batches + count, [])
         is_evaluation = not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
-        # While `rereading`, a resume reads batches only to return the loader to its position.
-        self._received.add(share, current.name, training=not (is_evaluation or self._rank.rereading))
+        # While `is_replaying_batches`, a resume reads batches only to return the loader to its position.
+        self._received.add(share, current.name, training=not (is_evaluation or self._rank.is_replaying_batches))
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:
-        """Surround `_fetch_batches`, which runs at the `yield`. The names of its reads collect in `diverted`."""
+        """Surround `_fetch_batches`, which runs at the `yield`. The names of its reads collect in `diverted_batches`."""
         current = self._advancing
-        if current is None or self._rank.names_batches or not self._observers.training.in_training_thread():
+        if current is None or self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             return
         self._rank.show_batch(None)
-        self._received.diverted = []
+        self._received.diverted_batches = []
         result, error = yield
-        self._received.diverted = None
+        self._received.diverted_batches = None
         if error is not None:
             return
 
@@ -102,7 +102,7 @@ class DispatchNamer:
 
     def describe(self, *_: Any, **__: Any) -> Observation:
         """On rank 0, attach the names to the description that Accelerate's `get_data_structure` returns."""
-        batches = self._received.diverted
+        batches = self._received.diverted_batches
         if not batches or not self._observers.training.in_training_thread():
             return
         structure, _error = yield

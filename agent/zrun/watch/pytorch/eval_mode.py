@@ -28,12 +28,12 @@ def install(patches: Patches, rank: RankContext) -> None:
 def on_eval(observers: Observers, model: Any) -> None:
     """Enter the phase `eval` if `model` is the one that is being trained."""
     rank = observers.rank
-    steps = observers.optimizers
+    steps = observers.optimizer_steps
     # Only a step can turn into an evaluation. After the training, no `model.train()` would come to end it.
     if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
         rank.part(_TrainHook).attach()
         rank.enter_phase(Phase.EVAL)
-        steps.evaluating = True
+        steps.is_evaluating = True
 
 
 class _TrainHook:
@@ -66,7 +66,7 @@ class _TrainHook:
 
     def _on_train(self, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
         steps = self._steps
-        if steps.evaluating:
+        if steps.is_evaluating:
             if mode and self._training.in_training_thread() and _is_trained(steps, model):
                 steps.end_evaluation()
         elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:
@@ -83,5 +83,5 @@ def _is_trained(steps: OptimizerSteps, model: Any) -> bool:
     parameter_ids = {id(parameter) for parameter in model.parameters()}
     return any(
         2 * sum(id(parameter) in parameter_ids for parameter in parameters) > len(parameters)
-        for parameters in steps.optimized()
+        for parameters in steps.parameters_per_optimizer()
     )

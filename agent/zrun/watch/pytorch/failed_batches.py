@@ -41,7 +41,7 @@ class FailedBatch:
     worker_options: dict[str, Any]
     """The arguments of a DataLoader with one worker. Empty if the rank reads the samples itself."""
 
-    def search(self, error: BaseException) -> None:
+    def search_bad_sample(self, error: BaseException) -> None:
         """Read each sample alone, and then in pairs, and mark the error. No sample is named if all of them fail."""
         failing = [index for (index,) in self._failing([[index] for index in self.indices], error)]
         failing = failing or self._find_misfit(error)
@@ -107,7 +107,7 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
 
     if indices:
         failed = FailedBatch(indices, iterator._dataset, iterator._collate_fn, iterator._auto_collation, worker_options)
-        samples.postpone(error, failed.search)
+        samples.defer_until_fatal(error, failed.search_bad_sample)
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -15,7 +15,7 @@ import weakref
 from enum import Enum, auto
 from typing import Any, Final
 
-from zrun.watch.pytorch.dataset_names import DatasetNames, shuffles, weakly
+from zrun.watch.pytorch.dataset_names import DatasetNames, shuffles, weak_reference
 from zrun.watch.pytorch.read_rounds import PassEvidence, ReadRounds
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.read_listener import PassRecord
@@ -53,8 +53,8 @@ class LoaderRoles:
         """Return the empty evidence for a new pass."""
         sampler = iterator._index_sampler
         dataset_name = self._names.name(iterator._dataset, sampler)
-        has_trained = self.rounds.work() > 0
-        return PassEvidence(dataset_name, weakly(sampler), follows_training=has_trained)
+        has_trained = self.rounds.training_work_count() > 0
+        return PassEvidence(dataset_name, weak_reference(sampler), follows_training=has_trained)
 
     def role_of(self, record: PassRecord, current: PassEvidence) -> LoaderRole:
         """Return what the batches that the pass reads now are for."""
@@ -69,15 +69,15 @@ class LoaderRoles:
             return LoaderRole.TRAINING
 
         # Had the script trained on this pass, it would have done so within the loader's lead.
-        trained = self.rounds.trained.get(current.source)
-        lead = _USUAL_LEAD if trained is None else trained.lead
-        if current.follows_training and current.reads >= lead:
+        trained = self.rounds.trained_loaders.get(current.dataset_name)
+        lead = _USUAL_LEAD if trained is None else trained.reads_before_training
+        if current.follows_training and current.read_count >= lead:
             return LoaderRole.EVALUATION
         if trained is None:
             return LoaderRole.UNKNOWN
         # This dataset has been trained on. If that loader still exists, a second one over it is for evaluation.
-        sampler = trained.sampler()
-        is_other_loader = sampler is not None and sampler is not current.sampler()
+        sampler = trained.sampler_ref()
+        is_other_loader = sampler is not None and sampler is not current.sampler_ref()
         return LoaderRole.EVALUATION if is_other_loader else LoaderRole.TRAINING
 
     def may_start_training(self, iterator: Any, record: PassRecord, current: PassEvidence) -> bool:
@@ -85,8 +85,8 @@ class LoaderRoles:
 
         That is the script's only loader, or the only one that shuffles.
         """
-        has_trained = self.rounds.work() > 0
-        if has_trained or current.reads >= _USUAL_LEAD or not record.in_training_thread:
+        has_trained = self.rounds.training_work_count() > 0
+        if has_trained or current.read_count >= _USUAL_LEAD or not record.in_training_thread:
             return False
         others = [loader for loader in self._loaders if loader.dataset is not iterator._dataset]
         other_samplers = (loader._index_sampler for loader in others)

@@ -25,20 +25,20 @@ class LossScaling:
     def __init__(self, is_recording: Callable[[], bool]) -> None:
         self._is_recording = is_recording
         self.scalers: weakref.WeakSet[Any] = weakref.WeakSet()
-        self.results: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
+        self.scaled_losses: deque[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = deque(maxlen=_MAX_SCALED)
         """The latest results of a scaler, each with the detached loss that it was given."""
 
-    def remember(self, scaled: Any, loss: Any) -> None:
+    def record_scaled_loss(self, scaled: Any, loss: Any) -> None:
         """Note that a scaler has turned `loss` into `scaled`. Both may be lists."""
         if isinstance(scaled, list | tuple) and isinstance(loss, list | tuple):
             for pair in zip(scaled, loss, strict=False):
-                self.remember(*pair)
+                self.record_scaled_loss(*pair)
         elif isinstance(scaled, torch.Tensor) and is_loss(loss) and self._is_recording():
-            self.results.append((weakref.ref(scaled), loss.detach()))
+            self.scaled_losses.append((weakref.ref(scaled), loss.detach()))
 
     def describe(self, root: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the metric's name and the scalar to record for `root.backward()`."""
-        for scaled, loss in self.results:
+        for scaled, loss in self.scaled_losses:
             if scaled() is root:
                 return {BACKWARD_LOSS: loss}
         return {SCALED_LOSS if self.is_in_use() else BACKWARD_LOSS: root}

@@ -28,7 +28,7 @@ def install_read_times(patches: Patches, rank: RankContext) -> None:
     if rank.heartbeat is None:
         return
     observers = Observers(patches, rank)
-    timer = ReadTimer(rank.heartbeat.time, observers.guard)
+    timer = ReadTimer(rank.heartbeat.time_keeper, observers.guard)
     reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_time_read, timer)))
     observers.attach("DataLoader.__iter__", functools.partial(_time_start, observers, timer))
 
@@ -54,11 +54,11 @@ def _read(observers: Observers, iterator: Any, record: PassRecord) -> Observatio
 
     # Only a plain loop has its steps counted from the optimizers' calls.
     if observers.training.source is StepSource.OPTIMIZERS:
-        observers.optimizers.on_batch_read(is_exhausted=_is_exhausted(iterator))
+        observers.optimizer_steps.on_batch_read(is_exhausted=_is_exhausted(iterator))
     rank.raise_flag(Flag.IN_LOADER)
     yield
     rank.lower_flag(Flag.IN_LOADER)
-    rank.progressed()
+    rank.report_progress()
 
 
 def _time_start(observers: Observers, timer: ReadTimer, loader: Any) -> Observation:
@@ -102,9 +102,9 @@ def _is_exhausted(iterator: Any) -> bool:
 
 def _scaler_step(observers: Observers, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> Observation:
     """Count a step even if GradScaler skips it because gradients overflowed."""
-    steps = observers.optimizers
-    calls_before = steps.calls
+    steps = observers.optimizer_steps
+    calls_before = steps.step_call_count
     _result, error = yield
     # An unchanged count means that the scaler has not called `optimizer.step()`.
-    if error is None and steps.calls == calls_before and scaler.is_enabled() and not steps.guard.disabled:
+    if error is None and steps.step_call_count == calls_before and scaler.is_enabled() and not steps.guard.disabled:
         steps.after_step(optimizer)

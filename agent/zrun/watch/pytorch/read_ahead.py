@@ -28,7 +28,7 @@ _FETCHERS: Final = tuple(f"{package}.loops.fetchers" for package in _LIGHTNING)
 
 
 class ReadAhead:
-    """Follows one pass over a loader, and works out from the pattern of its reads how far they are `ahead`.
+    """Follows one pass over a loader, and works out from the pattern of its reads how far they are `prefetch_depth`.
 
     A *burst* is a run of reads with no computation between them. A prefetcher that is ahead by n batches shows as a
     first burst of n + 1 reads, followed by single reads.
@@ -42,7 +42,7 @@ class ReadAhead:
     """
 
     def __init__(self, name: str) -> None:
-        self.ahead: int | None = None
+        self.prefetch_depth: int | None = None
         """None until it is known."""
         self.batches_to_skip = 0
         """How many more batches the caller reads only to skip them."""
@@ -54,7 +54,7 @@ class ReadAhead:
         """The number of reads in each burst so far."""
         self._computed: object = None
 
-    def received(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
+    def record_read(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
         """Count a read, and return the batches that it gives to the script.
 
         `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates, so
@@ -65,23 +65,23 @@ class ReadAhead:
             return []
 
         self._recent.append(batch)
-        if self.ahead is None:
+        if self.prefetch_depth is None:
             if computed != self._computed:
                 self._computed = computed
                 self._bursts.append(0)
             self._bursts[-1] += 1
-            self.ahead = _ahead_from_bursts(self._bursts)
+            self.prefetch_depth = _ahead_from_bursts(self._bursts)
 
-        if self.ahead is None:
+        if self.prefetch_depth is None:
             # It is too early to tell, so return every batch that the script may have received. During the first burst,
             # that is the one just read. After bursts of 2 and 1, it is batch 2 behind a prefetcher, and batch 3 if not.
             first_burst, *later_bursts = self._bursts
             candidate_count = first_burst if later_bursts else 1
             return [candidate for candidate in list(self._recent)[-candidate_count:] if candidate is not None]
 
-        if len(self._recent) <= self.ahead:  # the prefetcher is still filling up
+        if len(self._recent) <= self.prefetch_depth:  # the prefetcher is still filling up
             return []
-        handed_out = self._recent[-1 - self.ahead]
+        handed_out = self._recent[-1 - self.prefetch_depth]
         return [] if handed_out is None else [handed_out]
 
 
@@ -113,17 +113,17 @@ def learn_from_caller(reader: ReadAhead) -> None:
 
     caller = (module, frame.f_code.co_name)
     if _is_plain_loop(frame):
-        reader.ahead = 0
+        reader.prefetch_depth = 0
     elif caller == ("accelerate.data_loader", "__iter__"):
-        reader.ahead = 1
+        reader.prefetch_depth = 1
         reader.batches_to_skip = getattr(frame.f_locals.get("self"), "skip_batches", 0)
     elif caller == ("accelerate.data_loader", "_fetch_batches"):
         # With Accelerate's `dispatch_batches`, rank 0 reads for all ranks, so a read does not tell what this rank gets.
-        # With a value beyond the batches that ReadAhead remembers, `received` returns none.
-        reader.ahead = _MAX_AHEAD + 1
+        # With a value beyond the batches that ReadAhead remembers, `record_read` returns none.
+        reader.prefetch_depth = _MAX_AHEAD + 1
     elif module in _FETCHERS and hasattr(fetcher := frame.f_locals["self"], "prefetch_batches"):
         # Lightning prefetches only from a loader without a length.
-        reader.ahead = fetcher.prefetch_batches if fetcher.length is None else 0
+        reader.prefetch_depth = fetcher.prefetch_batches if fetcher.length is None else 0
 
 
 def _is_plain_loop(frame: FrameType) -> bool:

@@ -33,18 +33,18 @@ from zrun.watch.steps.read_listener import PassRecord
 class PassEvidence:
     """What is known about one pass over a map-style dataset."""
 
-    source: str
+    dataset_name: str
     """Names the dataset by its class, its length and whether it is shuffled, as in `ImageFolder/5000/shuffled`."""
-    sampler: Callable[[], object]
+    sampler_ref: Callable[[], object]
     """A weak reference to the loader's sampler. Two passes with the same sampler belong to the same loader."""
     follows_training: bool
     """The process had trained before the pass began."""
-    reads: int = 0
+    read_count: int = 0
     """The batches that it has handed out."""
     is_trained_on: bool = False
-    loop: object = None
+    for_loop_id: object = None
     """Identifies the `for` statement that reads it, if one does."""
-    substitutes: set[int] = field(default_factory=set)
+    substitute_indices: set[int] = field(default_factory=set)
     """The indices that it has read in the place of bad samples."""
 
 
@@ -52,8 +52,8 @@ class PassEvidence:
 class TrainedLoader:
     """The loader through which a dataset was last trained on."""
 
-    sampler: Callable[[], object]
-    lead: int
+    sampler_ref: Callable[[], object]
+    reads_before_training: int
     """How many batches the script reads before it first trains on a pass: 1, or more with a prefetcher."""
 
 
@@ -65,7 +65,7 @@ class ReadRounds:
     """
 
     def __init__(self, rank: RankContext) -> None:
-        self.trained: dict[str, TrainedLoader] = {}
+        self.trained_loaders: dict[str, TrainedLoader] = {}
         """By the name of the dataset."""
         self._steps = optimizer_steps_of(rank)
         self._backward = rank.part(backward_loss.BackwardLoss)
@@ -77,9 +77,9 @@ class ReadRounds:
         self._nodes_at_last_read = 0
         self._evaluations_at_last_read = 0
 
-    def work(self) -> int:
+    def training_work_count(self) -> int:
         """Return a count that grows with every backward pass and update."""
-        return self._steps.calls + self._backward.passes
+        return self._steps.step_call_count + self._backward.backward_count
 
     def after_read(self, iterator: Any, record: PassRecord, current: PassEvidence | None, *, has_batch: bool) -> None:
         """Add a read to the round. `current` is the evidence about its pass, or None for an IterableDataset."""
@@ -88,22 +88,22 @@ class ReadRounds:
             # training on that batch would be credited to another loader.
             current = None
         if current is not None:
-            current.reads += 1
+            current.read_count += 1
         if not record.in_training_thread or record.is_evaluation:
             return
         # An iterator that is freed leaves the round, as after a peek with `next(iter(loader))`.
         self._round[weakref.ref(iterator, self._leave_round)] = current
         self._nodes_at_last_read = _autograd_nodes()
-        self._evaluations_at_last_read = self._steps.evaluations
+        self._evaluations_at_last_read = self._steps.evaluation_count
         if current is not None and not current.is_trained_on:
-            current.loop = _reading_loop()
+            current.for_loop_id = _reading_loop()
 
     def _leave_round(self, iterator: weakref.ref[Any]) -> None:
         self._round.pop(iterator, None)
 
     def before_read(self, record: PassRecord) -> None:
         """End the round if the script has trained since it began, and note on which passes."""
-        work = self.work()
+        work = self.training_work_count()
         if work == self._work_before_round or not record.in_training_thread:
             return
 
@@ -115,10 +115,10 @@ class ReadRounds:
             return
 
         # Several passes count as one loader only if the same `for` statement reads them all.
-        loops = {None if evidence is None else evidence.loop for evidence in passes}
+        loops = {None if evidence is None else evidence.for_loop_id for evidence in passes}
         is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
         has_forward = _autograd_nodes() != self._nodes_at_last_read
-        has_evaluation = self._steps.evaluations != self._evaluations_at_last_read
+        has_evaluation = self._steps.evaluation_count != self._evaluations_at_last_read
         is_proof = is_one_loader and has_forward and not has_evaluation
         for evidence in passes:
             if evidence is None or evidence.is_trained_on:
@@ -128,15 +128,15 @@ class ReadRounds:
 
     def _continues_training(self, current: PassEvidence) -> bool:
         """Return whether an earlier pass of the same loader was trained on."""
-        trained = self.trained.get(current.source)
-        sampler = current.sampler()
-        return trained is not None and sampler is not None and trained.sampler() is sampler
+        trained = self.trained_loaders.get(current.dataset_name)
+        sampler = current.sampler_ref()
+        return trained is not None and sampler is not None and trained.sampler_ref() is sampler
 
     def _mark_trained(self, current: PassEvidence) -> None:
         current.is_trained_on = True
-        known = self.trained.get(current.source)
-        lead = current.reads if known is None else min(current.reads, known.lead)
-        self.trained[current.source] = TrainedLoader(current.sampler, lead)
+        known = self.trained_loaders.get(current.dataset_name)
+        lead = current.read_count if known is None else min(current.read_count, known.reads_before_training)
+        self.trained_loaders[current.dataset_name] = TrainedLoader(current.sampler_ref, lead)
 
 
 def _autograd_nodes() -> int:

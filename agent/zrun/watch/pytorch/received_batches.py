@@ -29,7 +29,7 @@ class ReceivedBatches:
     """Keeps the rank's batch id and its record up to date. Batches with no computation between them share one id."""
 
     def __init__(self, rank: RankContext) -> None:
-        self.diverted: list[NamedBatch] | None = None
+        self.diverted_batches: list[NamedBatch] | None = None
         """While this is a list, reads go there and are not shown, as when Accelerate has rank 0 read for all ranks."""
         self._rank = rank
         self._training = training_of(rank)
@@ -43,19 +43,19 @@ class ReceivedBatches:
         """The name of the latest pass. It is cleared at that pass's first training batch, which begins an epoch."""
         self._pass_count = 0
         self._computed_at_batch_start: object = None
-        """The result of `computed` when the current batch began. None if no further batch may join that one."""
+        """The result of `computation_counts` when the current batch began. None if no further batch may join that one."""
 
     @contextmanager
-    def dropping(self) -> Iterator[None]:
+    def ignoring_batches(self) -> Iterator[None]:
         """Have the batches that the block reads ignored, by collecting them in a list that is thrown away.
 
         zrun uses it when it reads a loader itself, to bring a resumed stream back to its saved position.
         """
-        self.diverted = []
+        self.diverted_batches = []
         try:
             yield
         finally:
-            self.diverted = None
+            self.diverted_batches = None
 
     def name_pass(self, dataset: Any) -> str:
         """Return the name of a new pass in the record of batches: "[its number,dataset size,world size]"."""
@@ -67,17 +67,17 @@ class ReceivedBatches:
         self._untrained_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
         return self._untrained_pass
 
-    def computed(self) -> object:
+    def computation_counts(self) -> object:
         """Return the counts of autograd's nodes and of the updates. If both are as before, nothing was computed."""
-        return torch.autograd._get_sequence_nr(), self._optimizers.calls  # type: ignore[attr-defined]  # noqa: SLF001
+        return torch.autograd._get_sequence_nr(), self._optimizers.step_call_count  # type: ignore[attr-defined]  # noqa: SLF001
 
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
         """Show and record the batches that a read has given to the script.
 
         They join the current batch if they are further micro-batches of it, and otherwise begin a new one. Batches that
-        are only read to return a resumed loader to its position (`rereading`) are left out.
+        are only read to return a resumed loader to its position (`is_replaying_batches`) are left out.
         """
-        computed = self.computed()
+        computed = self.computation_counts()
         is_same_computation = training and computed == self._computed_at_batch_start
         is_full = self._micro_batch_count >= _MAX_MICRO_BATCHES
         is_exhausted = ends_pass and not batches
@@ -87,7 +87,7 @@ class ReceivedBatches:
             self._data.release()
             self._computed_at_batch_start = computed if training else None
 
-        if self._rank.rereading:
+        if self._rank.is_replaying_batches:
             batches = []
         for batch in batches:
             self._add_micro_batch(batch, pass_name, training=training)
@@ -111,7 +111,7 @@ class ReceivedBatches:
             return
 
         # The batch is for the step after the last completed one. The two counters differ only in a resume's first step.
-        step = max(rank.heartbeat.completed(), self._training.step) + 1
+        step = max(rank.heartbeat.completed_step(), self._training.step) + 1
         if training:
             if pass_name == self._untrained_pass:
                 self._untrained_pass = ""

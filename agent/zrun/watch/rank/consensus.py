@@ -102,14 +102,14 @@ class Consensus:
 
     def on_any_rank(self, own: object) -> bool:
         """Whether `own` is true on any rank."""
-        return any(self.numbers(bool(own)))
+        return any(self.gather_integers(bool(own)))
 
     def gather(self, value: Any) -> list[Any]:
         """Every rank's value, by rank, on every rank. Ranks with equal values share one object."""
         message = self._exchange("gather", self._own_message(value), rank_values.merge)
         return rank_values.by_rank(message, self.world_size)
 
-    def distinct(self, value: Any) -> list[tuple[Any, int]]:
+    def gather_distinct(self, value: Any) -> list[tuple[Any, int]]:
         """The different values of the ranks, each with the lowest rank that has it, in the order of those ranks."""
         message = self._exchange("distinct", self._own_message(value), rank_values.merge_lowest)
         return [(json.loads(text), runs[0]) for text, runs in rank_values.unpack(message).items()]
@@ -130,11 +130,11 @@ class Consensus:
         (text,) = rank_values.unpack(self._exchange("scatter", message, _first, rank_values.restrict))
         return json.loads(text)
 
-    def numbers(self, number: int) -> list[int]:
+    def gather_integers(self, number: int) -> list[int]:
         """Gather one integer per rank."""
         return self.gather(int(number))
 
-    def largest(self, values: Sequence[float]) -> list[float]:
+    def all_reduce_max(self, values: Sequence[float]) -> list[float]:
         """The element-wise maximum over all ranks."""
 
         def maxima(messages: list[bytes]) -> bytes:
@@ -146,7 +146,7 @@ class Consensus:
         """Rank 0's value on every rank; what the others pass is ignored."""
         return json.loads(self._exchange("broadcast", b"" if self.rank else to_json(value).encode(), _first))
 
-    def problems(self, problem: str | None) -> dict[int, str]:
+    def gather_errors(self, problem: str | None) -> dict[int, str]:
         """Gather the error messages by rank. The result is empty if no rank has one."""
         message = self._exchange("problems", b"" if problem is None else self._own_message(problem), rank_values.merge)
         texts = rank_values.by_rank(message, self.world_size) if message else []

@@ -46,7 +46,7 @@ _Part = TypeVar("_Part")
 
 @dataclass
 class RankContext:
-    """The state of this rank. `heartbeat` and `notes` are None without an agent and in a forked child.
+    """The state of this rank. `heartbeat` and `event_writer` are None without an agent and in a forked child.
 
     Many fields are not used in this file. They are here so that one feature can set them and another can read them.
     """
@@ -58,8 +58,8 @@ class RankContext:
 
     # The ways to the agent
     heartbeat: HeartbeatWriter | None = None
-    notes: RankEventWriter | None = None
-    spools: dict[int, MarkedStream] = field(default_factory=dict)
+    event_writer: RankEventWriter | None = None
+    output_streams: dict[int, MarkedStream] = field(default_factory=dict)
     """The channels behind fd 1 and 2. Step markers are never written to other files."""
     stderr_spool: Path | None = None
     """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
@@ -83,27 +83,27 @@ class RankContext:
     # The script's errors and its end
     script_caller: CodeType | None = None
     """The code of the function that calls the script, where the user's stack ends."""
-    reported_error: int = 0
+    reported_error_serial: int = 0
     """The serial number of the last reported exception, or 0 once it was handled. Prevents duplicate reports."""
     catches_errors: bool = False
     """The watcher must report no exception, because zrun will catch it: during an extra save, or a launch."""
     passes_status: bool = False
     """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
-    over: bool = False
+    has_script_ended: bool = False
     """The script has ended, so later exceptions are not reported."""
 
     # What kind of process this is
-    child: bool = False
+    is_forked_child: bool = False
     """This process is a forked child of the rank."""
-    spawned: bool = False
+    is_spawned_worker: bool = False
     """A worker that the script has started. Until it joins a process group, only its saves are followed."""
     has_own_peers: bool = False
     """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
 
     # Optional observers of the steps
-    trace: StepTracer | None = None
+    drill_tracer: StepTracer | None = None
     """Records each step of a *drill*, which compares a run with injected faults to an undisturbed one."""
-    faults: BatchObserver | None = None
+    fault_injector: BatchObserver | None = None
     """Set in a drill that injects faults into this rank."""
     first_steps: StepProfiler | None = None
     """Set until the first steps have been measured."""
@@ -111,15 +111,15 @@ class RankContext:
     """Tracks which steps the accelerator has finished. Session sets it."""
 
     # The current step and batch
-    ahead: bool = False
+    is_heartbeat_ahead: bool = False
     """The heartbeat already shows the next step, but the script is still finishing the previous one."""
-    boundary: int | None = None
+    last_savable_step: int | None = None
     """The last step after which zrun could have saved. If the script now raises, the next attempt saves there."""
-    names_batches: bool = False
+    session_sets_batch_ids: bool = False
     """A Session gives each step its batch id. Otherwise `show_batch` does."""
     batch_record: RecordWriter | None = None
     """Takes the samples of the batches of the script's own DataLoader."""
-    rereading: bool = False
+    is_replaying_batches: bool = False
     """The batches that are being read only return a loader to its position, and are not trained on."""
 
     command: CommandFolder | None = None
@@ -145,16 +145,16 @@ class RankContext:
         part: _Part = self._parts[create]
         return part
 
-    def forget(self) -> None:
+    def detach_after_fork(self) -> None:
         """Detach a forked child from the rank."""
-        self.child = True
+        self.is_forked_child = True
         self.heartbeat = None
-        if self.notes is not None:
-            self.notes.forget()
-        self.notes = None
-        self.spools = {}
+        if self.event_writer is not None:
+            self.event_writer.forget()
+        self.event_writer = None
+        self.output_streams = {}
         self.stderr_spool = None
-        self.trace = self.faults = self.first_steps = self.device_steps = None
+        self.drill_tracer = self.fault_injector = self.first_steps = self.device_steps = None
         self.batch_record = None
         self.pollers.clear()
         self.step_pollers.clear()
@@ -167,8 +167,8 @@ class RankContext:
 
     def note(self, kind: RankEventKind, **fields: "Unpack[RankEventFields]") -> None:
         """Write an event for the agent, if there is one."""
-        if self.notes is not None:
-            self.notes.write(kind, **fields)
+        if self.event_writer is not None:
+            self.event_writer.write(kind, **fields)
 
     def warn(self, message: str) -> None:
         """Send a warning to the agent and add it to the log. Never raises."""
@@ -186,7 +186,7 @@ class RankContext:
         It bypasses whatever the script has put in place of `sys.stderr`, such as a copy to its own log.
         """
         # 2 is the file descriptor of stderr.
-        if 2 not in self.spools or not self.spools[2].is_connected:
+        if 2 not in self.output_streams or not self.output_streams[2].is_connected:
             _print(message)
             return
         with contextlib.suppress(OSError, ValueError, AttributeError):
@@ -231,7 +231,7 @@ class RankContext:
         if (code, what) not in self._risks:
             self._risks.add((code, what))
             self.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=hint)
-            if self.notes is None:  # no launcher will print it
+            if self.event_writer is None:  # no launcher will print it
                 _print(f"resume risk [{code}]: {what}\n  {hint}")
         if self.settings.strict:
             raise ResumeRiskError(what, hint)
@@ -265,26 +265,26 @@ class RankContext:
         """Return the current phase and its name, such as that of a custom phase. The name may be empty."""
         return self.heartbeat.phase if self.heartbeat is not None else (Phase.SETUP, "")
 
-    def progressed(self) -> None:
+    def report_progress(self) -> None:
         if self.heartbeat is not None:
-            self.heartbeat.progressed()
+            self.heartbeat.record_progress()
 
-    def beat(self) -> None:
-        """Show that the process is alive. Unlike `progressed`, this does not say that its work has advanced."""
+    def report_alive(self) -> None:
+        """Show that the process is alive. Unlike `report_progress`, this does not say that its work has advanced."""
         if self.heartbeat is not None:
-            self.heartbeat.beat()
+            self.heartbeat.record_watcher_alive()
 
     def stop_request(self) -> StopRequest | None:
         return self.heartbeat.stop_request() if self.heartbeat is not None else None
 
     @contextlib.contextmanager
-    def own_work(self) -> Iterator[None]:
+    def counting_as_overhead(self) -> Iterator[None]:
         """Count the block's duration as zrun's overhead, and not as the script's time."""
-        time_account = self.heartbeat.time if self.heartbeat is not None else None
+        time_account = self.heartbeat.time_keeper if self.heartbeat is not None else None
         mark = time_account.mark() if time_account is not None else 0.0
         yield
         if time_account is not None:
-            time_account.charge(Part.ZRUN, mark)
+            time_account.add_time_since(Part.ZRUN, mark)
 
     # The current step and batch
     #
@@ -297,13 +297,13 @@ class RankContext:
     def announce_step(self, step: int) -> None:
         """Show `step` as the next one in the heartbeat. Its output marker is written when it really starts."""
         if self.heartbeat is not None:
-            self.ahead = True
+            self.is_heartbeat_ahead = True
             self.heartbeat.begin_step(step, None)
 
     def begin_step(self, step: int, batch: BatchId | None, at: float) -> None:
         """Publish the start of `step`. `at` is the Unix time for the step marker in the output."""
-        self.ahead = False
-        self.names_batches |= batch is not None
+        self.is_heartbeat_ahead = False
+        self.session_sets_batch_ids |= batch is not None
         if self.heartbeat is not None:
             self.heartbeat.begin_step(step, batch)
         self.mark_step(step, batch, at)
@@ -316,7 +316,7 @@ class RankContext:
             step = self.heartbeat.step()
             # None would leave the previous batch in the heartbeat. The id of all zeros stands for no batch.
             self.heartbeat.begin_step(step, batch or BatchId(0, 0, 0))
-            output_step = step - 1 if self.ahead else step
+            output_step = step - 1 if self.is_heartbeat_ahead else step
             self.mark_step(max(0, output_step), None, time.time())
 
     def mark_step(self, step: int, batch: BatchId | None, at: float) -> None:
@@ -324,15 +324,15 @@ class RankContext:
 
         A Session passes the `batch`. For any other script, it is the one that `show_batch` has last named.
         """
-        if not self.spools:
+        if not self.output_streams:
             return
-        default_batch_name = "" if self.names_batches else self._shown_batch_name
+        default_batch_name = "" if self.session_sets_batch_ids else self._shown_batch_name
         step_and_batch = (step, default_batch_name if batch is None else str(batch))
         if step_and_batch != self._last_marker:
             self._last_marker = step_and_batch
             marker = encode_mark(*step_and_batch, at)
             marked_channel = None
-            for stream in self.spools.values():
+            for stream in self.output_streams.values():
                 # stdout and stderr may share one channel.
                 if stream.identity != marked_channel and stream.mark(marker):
                     marked_channel = stream.identity
@@ -412,14 +412,14 @@ def arm() -> tuple[RankContext, Path | None]:
     rank = current_rank()
     shm_dir = env.get(env.SHM_DIR)
     folder = spool_folder()
-    os.register_at_fork(after_in_child=rank.forget)
+    os.register_at_fork(after_in_child=rank.detach_after_fork)
     if shm_dir:
         path = heartbeat_path(Path(shm_dir), rank.rank)
         rank.heartbeat = HeartbeatWriter(path)
         env.put(env.HEARTBEAT, str(path))
     if folder:
         wake = wake_path(Path(shm_dir)) if shm_dir else None
-        rank.notes = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
+        rank.event_writer = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
         is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
         rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)
     return rank, folder

@@ -16,7 +16,7 @@ from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.hooks.patches import is_on
 from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import record_event, synchronize
-from zrun.watch.objects.wrappers import each
+from zrun.watch.objects.wrappers import as_object_list
 
 MAX_PENDING: Final = 256
 """Further steps get no event, which only widens the range."""
@@ -34,7 +34,7 @@ class DeviceSteps:
     """
 
     def __init__(self, model: Any, step: int, sync_steps: Sequence[int], warn: Callable[[str], None]) -> None:
-        self.finished = step
+        self.last_finished_step = step
         """The newest step whose kernels are known to have succeeded."""
         # The step before the range must have finished too.
         self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
@@ -45,7 +45,7 @@ class DeviceSteps:
 
     def locates_errors(self, step: int) -> bool:
         """Return whether the step is synchronized, and the device has finished all steps before it."""
-        return step in self._synchronized and self.finished == step - 1
+        return step in self._synchronized and self.last_finished_step == step - 1
 
     def end_step(self, step: int) -> None:
         """Call after the step's body. In a synchronized step, raises the error of a kernel that failed."""
@@ -79,7 +79,7 @@ class DeviceSteps:
             synchronize([device])
         stream = torch.accelerator.current_stream(device)
         if step in self._synchronized or stream.query():
-            self.finished = step
+            self.last_finished_step = step
             self._pending.clear()
             return
 
@@ -89,7 +89,7 @@ class DeviceSteps:
 
     def _poll(self) -> None:
         while self._pending and self._pending[0][1].query():
-            self.finished = self._pending.popleft()[0]
+            self.last_finished_step = self._pending.popleft()[0]
 
 
 def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
@@ -97,7 +97,7 @@ def _find_device(model: Any, *, in_use: bool) -> torch.device | None:
 
     `in_use` says that the job is known to use an accelerator, even if its parameters are offloaded.
     """
-    modules = [module for module in each(model) if isinstance(module, torch.nn.Module)]
+    modules = [module for module in as_object_list(model) if isinstance(module, torch.nn.Module)]
     devices = (parameter.device for module in modules for parameter in module.parameters())
     device = next((device for device in devices if device.type not in {"cpu", "meta"}), None)
     if device is None and in_use and torch.accelerator.is_available():

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from zrun.watch.objects.wrappers import each
+from zrun.watch.objects.wrappers import as_object_list
 from zrun.watch.rank.tree import leak_group
 
 aborted = threading.Event()
@@ -16,7 +16,7 @@ aborted = threading.Event()
 
 def _on_accelerator(models: Any) -> bool:
     """Return whether any model has its first parameter on CUDA."""
-    return any(first.is_cuda for model in each(models) for first in islice(model.parameters(), 1))
+    return any(first.is_cuda for model in as_object_list(models) for first in islice(model.parameters(), 1))
 
 
 def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:

@@ -31,7 +31,7 @@ class HeldWarnings:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self.numbers = WARNINGS if env.get(env.TASK) else ()
+        self.signal_numbers = WARNINGS if env.get(env.TASK) else ()
         """The warning signals. Only a task of srun gets them from Slurm."""
         self._stop_expected_by: float | None = None
         self._held: set[int] = set()
@@ -52,7 +52,7 @@ class HeldWarnings:
 
         Each byte of `signals` is the number of a signal that has arrived since the last call.
         """
-        if any(number in signals for number in self.numbers):
+        if any(number in signals for number in self.signal_numbers):
             self._rank.raise_flag(Flag.WARNED)
             self._stop_expected_by = time.monotonic() + _STOP_FOLLOWS_S
 

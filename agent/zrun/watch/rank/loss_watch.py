@@ -53,8 +53,8 @@ class LossWatch:
         """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite."""
         losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
         # `zrun drill` traces the losses, to compare them with those of an undisturbed run.
-        if self._rank.trace is not None:
-            self._rank.trace.record_losses(step, losses)
+        if self._rank.drill_tracer is not None:
+            self._rank.drill_tracer.record_losses(step, losses)
 
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
             self._priority = priority

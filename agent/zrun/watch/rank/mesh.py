@@ -252,6 +252,6 @@ def pipeline_stages() -> list[Any]:
 
 def _require_equal_models(modules: Sequence[nn.Module]) -> None:
     shapes = [tuple(parameter.shape) for parameter in _parameters(modules) if not nn.parameter.is_lazy(parameter)]
-    checksums = Consensus(dist.get_rank(), dist.get_world_size()).numbers(crc32(repr(shapes).encode()))
+    checksums = Consensus(dist.get_rank(), dist.get_world_size()).gather_integers(crc32(repr(shapes).encode()))
     if len(set(checksums)) > 1:
         raise UnknownLayoutError("the ranks hold different models, which may be the stages of one pipeline", _HINT)

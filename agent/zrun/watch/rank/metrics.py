@@ -16,7 +16,7 @@ from typing import Any, Final
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventWriter
 from zrun.core.ipc.heartbeat import METRICS_MAX
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.records import Record, to_value
 from zrun.watch.guard import Guard
@@ -45,7 +45,7 @@ class BoundedMetrics:
         return values
 
 
-_encodable_name: Final = functools.lru_cache(maxsize=1024)(encodable)
+_encodable_name: Final = functools.lru_cache(maxsize=1024)(escape_surrogates)
 
 
 def _size(values: dict[str, Any]) -> int:
@@ -85,13 +85,13 @@ class MetricRecorder:
     def record_later(self, step: int, values: Mapping[str, Any]) -> None:
         """Queue one report for `flush`. Writing it in each step would cost several times as much, with cold caches."""
         rank = self.rank
-        if values and rank.heartbeat is not None and rank.notes is not None and not self._guard.disabled:
+        if values and rank.heartbeat is not None and rank.event_writer is not None and not self._guard.disabled:
             self._queued.append((time.time(), step, values))
 
     def flush(self, *, older_than_s: float = 0.0) -> None:
         """Write the queued reports, if the first has waited that long. Any thread may call it."""
         rank = self.rank
-        if not self._queued or rank.heartbeat is None or rank.notes is None:
+        if not self._queued or rank.heartbeat is None or rank.event_writer is None:
             return
 
         with self._lock, self._guard:
@@ -103,7 +103,7 @@ class MetricRecorder:
 
             reports = [self._queued.popleft() for _ in range(len(self._queued))]
             try:
-                os.write(self._open(rank.notes), b"".join(self._encode(*report) for report in reports))
+                os.write(self._open(rank.event_writer), b"".join(self._encode(*report) for report in reports))
             except OSError as error:
                 if not self._write_failed:
                     self._write_failed = True

@@ -53,7 +53,7 @@ class StepProfiler(Protocol):
 class DeviceProgress(Protocol):
     """Tracks the newest step that the accelerator has finished. Implemented in device_steps.py."""
 
-    finished: int
+    last_finished_step: int
 
     def locates_errors(self, step: int) -> bool:
         """Return whether the host waits for the device in this step, and the device has finished all earlier ones."""

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from zrun.watch.objects.engines.registry import engine_name
-from zrun.watch.objects.wrappers import each, fsdp_groups, is_fully_sharded
+from zrun.watch.objects.wrappers import as_object_list, fsdp_groups, is_fully_sharded
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,12 +31,12 @@ def strategy_of(model: Any, optimizer: Any) -> str:
 
     "own" means several ranks without a known wrapper. Both arguments are single objects, lists or dicts.
     """
-    models = each(model)
+    models = as_object_list(model)
     if (name := engine_name(models)) is not None:
         return name
     if any(is_fully_sharded(module) for part in models for module in part.modules()):
         return "fsdp"
-    if _is_zero1(each(optimizer)):
+    if _is_zero1(as_object_list(optimizer)):
         return "zero1"
     if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in models):
         return "ddp"
@@ -45,9 +45,9 @@ def strategy_of(model: Any, optimizer: Any) -> str:
 
 def inspect_model(model: Any, optimizer: Any, world: int) -> Parallelism:
     """Inspect a model. `model` and `optimizer` are single objects, lists or dicts."""
-    models = [part for part in each(model) if isinstance(part, nn.Module)]
+    models = [part for part in as_object_list(model) if isinstance(part, nn.Module)]
     parameters = [parameter for module in models for parameter in module.parameters()]
-    return _inspect(parameters, each(optimizer), world, keeps_gathered=_keeps_gathered(models))
+    return _inspect(parameters, as_object_list(optimizer), world, keeps_gathered=_keeps_gathered(models))
 
 
 def inspect_optimizers(optimizers: Sequence[Any], world: int) -> Parallelism:

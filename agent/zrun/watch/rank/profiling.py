@@ -98,9 +98,9 @@ class Profiler:
         """Held while zrun starts or stops its profiler."""
         self._is_switching = False
         """Set meanwhile, so that the hooks do not take zrun's own profiler for the script's."""
-        # `hidden` keeps torch.compile from tracing these functions.
-        self._advance_hidden = dynamo.hidden(self._guard.wrap(self._advance))
-        self._end_hidden = dynamo.hidden(self._guard.wrap(self._end))
+        # `hide_from_compiler` keeps torch.compile from tracing these functions.
+        self._advance_hidden = dynamo.hide_from_compiler(self._guard.wrap(self._advance))
+        self._end_hidden = dynamo.hide_from_compiler(self._guard.wrap(self._end))
 
     def end_step(self, _step: int) -> None:
         heartbeat = self._rank.heartbeat
@@ -254,7 +254,7 @@ class Profiler:
 
         Unless the script has ended, the pause is shown as a phase of its own, so that it is not taken for a hang.
         """
-        heartbeat = None if self._rank.over else self._rank.heartbeat
+        heartbeat = None if self._rank.has_script_ended else self._rank.heartbeat
         previous_phase = self._rank.phase()
         with self._switching, warnings.catch_warnings():
             warnings.simplefilter("ignore")

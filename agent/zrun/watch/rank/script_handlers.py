@@ -4,7 +4,7 @@ A script's handler for SIGTERM may exit at once, before the ranks have reached t
 
 1. `hold_handler` puts a `_HeldHandler` in front of the script's. At a signal, that only asks the agent for a stop.
 2. The ranks train on to a common step, and save it.
-3. Every rank calls `hand_over`, which repeats the signal for the script.
+3. Every rank calls `leave_exit_to_script`, which repeats the signal for the script.
 
 The loop then goes on, since most handlers only set a flag. zrun saves nothing more, so the job resumes from the saved
 step whatever the script does afterwards.
@@ -37,8 +37,8 @@ def hold_handler(rank: RankContext) -> None:
         current = _signal.getsignal(number)
         if not callable(current) or _is_ours(current):
             continue
-        # Slurm sends warnings only to the tasks of srun. In any other rank, `numbers` is empty.
-        if number != signal.SIGTERM and number not in rank.part(HeldWarnings).numbers:
+        # Slurm sends warnings only to the tasks of srun. In any other rank, `signal_numbers` is empty.
+        if number != signal.SIGTERM and number not in rank.part(HeldWarnings).signal_numbers:
             continue
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
@@ -54,7 +54,7 @@ class _HeldHandler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
         # STOPS_AT_STEP says that zrun can save for this rank at the end of a step.
-        will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (handed_over(rank) or end_ordered(rank))
+        will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (script_owns_exit(rank) or has_agent_ordered_exit(rank))
         if not will_save or left_the_loop(rank):
             self._handler(number, frame)
         elif number == signal.SIGTERM:
@@ -77,7 +77,7 @@ def awaited_signal(rank: RankContext) -> int:
     return number if number and scripts_handler(number) is not None else 0
 
 
-def hand_over(rank: RankContext) -> None:
+def leave_exit_to_script(rank: RankContext) -> None:
     """Leave the end of this rank to the script, and run its handler if it has one. Raises what the handler raises."""
     number = awaited_signal(rank)
     rank.raise_flag(Flag.HANDED_OVER)
@@ -88,7 +88,7 @@ def hand_over(rank: RankContext) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
 
 
-def handed_over(rank: RankContext) -> bool:
+def script_owns_exit(rank: RankContext) -> bool:
     return rank.has_flag(Flag.HANDED_OVER)
 
 
@@ -103,7 +103,7 @@ def left_the_loop(rank: RankContext) -> bool:
     return rank.phase()[0] in {Phase.EXIT, Phase.DONE}
 
 
-def end_ordered(rank: RankContext) -> bool:
+def has_agent_ordered_exit(rank: RankContext) -> bool:
     """Whether the agent has announced its own SIGTERM, which means "exit now" and is never held."""
     request = rank.stop_request()
     return request is not None and request.kind is StopKind.END
@@ -111,8 +111,8 @@ def end_ordered(rank: RankContext) -> bool:
 
 def ask_preemption(rank: RankContext) -> None:
     """Report a scheduler's SIGTERM to the agent, which arranges the stop."""
-    if not handed_over(rank):
+    if not script_owns_exit(rank):
         rank.raise_flag(Flag.TERM_SEEN)
-        if rank.notes is not None:
+        if rank.event_writer is not None:
             # This wakes the agent, so that it sees the flag at once.
-            rank.notes.poke()
+            rank.event_writer.wake_agent()

@@ -57,7 +57,7 @@ class ScriptKinds:
     def warn(self) -> None:
         """Warn of the fields that have no effect on the kinds found so far, unless that was done."""
         rank = self._rank
-        if self._is_done or rank.child:  # a forked child, such as a loader worker, leaves it to the rank
+        if self._is_done or rank.is_forked_child:  # a forked child, such as a loader worker, leaves it to the rank
             return
         # This rank runs a command that has only launched trainings. Those are jobs of their own, and warn themselves.
         if not self._steps and rank.command is not None and rank.command.has_launched():

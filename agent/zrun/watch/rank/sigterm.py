@@ -1,6 +1,6 @@
 """Handles SIGTERM in a rank. The signal has one of two meanings:
 
-- The agent announces its own in the heartbeat block (`end_ordered`), and it means "exit now".
+- The agent announces its own in the heartbeat block (`has_agent_ordered_exit`), and it means "exit now".
 - Any other is a scheduler's request to preempt the job. The rank reports it, and trains on until the agent stops it.
 
 A script may replace zrun's handler with its own. If zrun saves for that script, it holds a scheduler's signal back, and
@@ -21,10 +21,10 @@ from zrun.watch.rank.held_warnings import HeldWarnings
 from zrun.watch.rank.script_handlers import (
     ask_preemption,
     awaited_signal,
-    end_ordered,
-    hand_over,
-    handed_over,
+    has_agent_ordered_exit,
+    leave_exit_to_script,
     left_the_loop,
+    script_owns_exit,
     scripts_handler,
 )
 from zrun.watch.rank.signal_pipe import SignalPipe
@@ -79,7 +79,7 @@ class SigtermHandler(SignalPipe):
             return
         # A script's handler often ends by restoring the previous handler and sending the signal again, in order to die
         # of it. That previous handler is this method, so after a hand-over it has to end the rank.
-        must_end = end_ordered(self._rank) or (handed_over(self._rank) and self._is_installed())
+        must_end = has_agent_ordered_exit(self._rank) or (script_owns_exit(self._rank) and self._is_installed())
         if not must_end:
             ask_preemption(self._rank)
             return
@@ -103,7 +103,7 @@ class SigtermHandler(SignalPipe):
         return signals
 
     def _on_sigterm_in_watcher(self) -> None:
-        if not end_ordered(self._rank):
+        if not has_agent_ordered_exit(self._rank):
             ask_preemption(self._rank)
             return
         self._workers.terminate()
@@ -122,9 +122,9 @@ class SigtermHandler(SignalPipe):
         """Give the script its signal now if a stop comes after a Session's loop, when no step will save any more."""
         rank = self._rank
         has_trained = rank.has_flag(Flag.USES_SESSION) and left_the_loop(rank)
-        is_ending = rank.reported_error or rank.has_flag(Flag.STOPPED_SAFE)
+        is_ending = rank.reported_error_serial or rank.has_flag(Flag.STOPPED_SAFE)
         if has_trained and not is_ending and awaited_signal(rank):
-            hand_over(rank)
+            leave_exit_to_script(rank)
 
     def ignore(self) -> None:
         """Ignore SIGTERM from now on, unless the script handles it.
@@ -161,4 +161,4 @@ def _passed_to_launch(rank: RankContext) -> bool:
 
     While a job runs below the script, that one has to end first (worker/command/launch_watch.py).
     """
-    return rank.command is not None and rank.command.relay(signal.SIGTERM)
+    return rank.command is not None and rank.command.relay_signal(signal.SIGTERM)

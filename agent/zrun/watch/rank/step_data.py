@@ -26,7 +26,7 @@ class StepData:
     """
 
     def __init__(self, rank: RankContext) -> None:
-        self.replica: int | None = None
+        self.data_parallel_rank: int | None = None
         """The data-parallel rank, which a Session sets. It tells this rank's share of a batch from the others'."""
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
@@ -73,14 +73,14 @@ class StepData:
         if indices:
             phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
         if numbers:
-            share = "" if self.replica is None else f"share {self.replica} of "
+            share = "" if self.data_parallel_rank is None else f"share {self.data_parallel_rank} of "
             phrases.append(share + describe_stream_batches(numbers))
         return " and ".join(phrases) or "its batch"
 
-    def contents(self) -> BatchContents | None:
+    def describe_batch(self) -> BatchContents | None:
         """Describe the training batch that the script has received. Return None unless it is in that batch's step."""
         heartbeat = self._rank.heartbeat
-        if not self._micro_batches or heartbeat is None or heartbeat.completed() >= self._step or self.is_reading:
+        if not self._micro_batches or heartbeat is None or heartbeat.completed_step() >= self._step or self.is_reading:
             return None
 
         indices = self._indices()
@@ -107,7 +107,7 @@ class StepData:
         So an attempt that searches for the step of such an error waits for the device, and sends this in advance.
         """
         self._rank.note(
-            RankEventKind.SYNCHRONIZED, step=step, device_step=step - 1, step_data=step_data, data=self.contents()
+            RankEventKind.SYNCHRONIZED, step=step, device_step=step - 1, step_data=step_data, data=self.describe_batch()
         )
 
     def _indices(self) -> list[Any]:

@@ -39,9 +39,15 @@ class FirstSteps:
             self._rank.warn(f"the first {STEPS} steps were not measured: {type(error).__name__}: {message_of(error)}")
 
     def _report(self) -> None:
-        parallelism = self.parallelism or inspect_optimizers(self._optimizers.stepping(), self._rank.world_size)
+        parallelism = self.parallelism or inspect_optimizers(
+            self._optimizers.once_per_step_optimizers(), self._rank.world_size
+        )
         kind, peak = self._peak()
-        dtypes = {str(parameter.dtype) for parameters in self._optimizers.optimized() for parameter in parameters}
+        dtypes = {
+            str(parameter.dtype)
+            for parameters in self._optimizers.parameters_per_optimizer()
+            for parameter in parameters
+        }
         facts: dict[str, Any] = {
             "steps": STEPS,
             "step_s": median(self._durations[1:]),

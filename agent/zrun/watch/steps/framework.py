@@ -61,7 +61,7 @@ class FrameworkSteps:
         if not self._is_source:
             return
         if step == self._begun_step:
-            self._rank.progressed()  # shows the watchdog that the rank is alive, without counting a step
+            self._rank.report_progress()  # shows the watchdog that the rank is alive, without counting a step
         else:
             self._begun_step = step
             self._training.begin_step(step + self._offset, began_at=time.monotonic())
@@ -69,24 +69,24 @@ class FrameworkSteps:
     def on_batches_read(self, step: int) -> None:
         """Begin `step`, unless the read of its batches has just done that."""
         if self._is_source and step == self._begun_step:
-            self._rank.progressed()
+            self._rank.report_progress()
         else:
             self.on_step_begin(step)
 
-    def completes(self, step: int) -> bool:
+    def would_count_step(self, step: int) -> bool:
         """Return whether `on_step_end(step)` would count a step."""
         return self._is_source and step + self._offset > self._training.step
 
     def on_step_end(self, step: int) -> None:
         """Record that `step` steps are complete. The number stays the same while gradients accumulate."""
-        if self.completes(step):
+        if self.would_count_step(step):
             self._training.count_step(step + self._offset)
         elif self._is_source:
-            self._rank.progressed()
+            self._rank.report_progress()
 
     def on_safe_point(self, step: int, *, last: bool = False) -> None:
         """Let the savers act on the completed `step`. See `Training.end_step`. Collective."""
-        if self.completes(step):
+        if self.would_count_step(step):
             self._training.count_step(step + self._offset)
         if not self._training.uses_session:
             self._training.end_step(last=last)

@@ -37,11 +37,11 @@ class _Graphs:
         result = original(graph, *args, **kwargs)
         with self._guard:
             self._calls[graph] = []
-            optimizer_steps.divert(self._guard.wrap(partial(_hold_back, self._calls[graph])))
+            optimizer_steps.set_step_interceptor(self._guard.wrap(partial(_hold_back, self._calls[graph])))
         return result
 
     def capture_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        optimizer_steps.divert(None)
+        optimizer_steps.set_step_interceptor(None)
         return original(*args, **kwargs)
 
     def replay(self, original: Callable[..., Any], graph: Any, *args: Any, **kwargs: Any) -> Any:
@@ -76,7 +76,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     def replayed() -> None:
         if training.in_training_thread():
-            rank.progressed()
+            rank.report_progress()
 
     graphs = _Graphs(Guard(patches.feature.name, rank.warn), replayed)
     for name in _GRAPH_CLASSES:

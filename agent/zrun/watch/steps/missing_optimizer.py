@@ -19,7 +19,7 @@ def check(rank: RankContext, passes: int) -> None:
 
     Call after each backward pass that precedes the first step. A later step corrects the report.
     """
-    protection = training_of(rank).protection
+    protection = training_of(rank).protection_reporter
     protection.has_early_passes = True
     if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, _PASSES_WITHOUT_STEP):
         return

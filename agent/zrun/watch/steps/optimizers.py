@@ -73,7 +73,7 @@ class OptimizerSteps:
         before_step      The update begins.
         after_step       Step 5 is counted, and `rank.announce_step` shows step 6 in the heartbeat.
 
-    From then until the next read, `rank.ahead` is true: the heartbeat is at step 6, but what the script prints, such
+    From then until the next read, `rank.is_heartbeat_ahead` is true: the heartbeat is at step 6, but what the script prints, such
     as its loss, still belongs to step 5.
 
     In a loop that reads no DataLoader, step 6 begins at once.
@@ -83,11 +83,11 @@ class OptimizerSteps:
     """
 
     def __init__(self, rank: RankContext) -> None:
-        self.calls = 0
+        self.step_call_count = 0
         """The number of optimizer.step() calls, including nested ones."""
-        self.evaluating = False
+        self.is_evaluating = False
         """Phase EVAL was entered by model.eval(), and ends when training continues."""
-        self.evaluations = 0
+        self.evaluation_count = 0
         """The number of such evaluations that have ended."""
         self.ignore_steps = False
         """Ignore optimizer steps, because they are not training."""
@@ -128,7 +128,7 @@ class OptimizerSteps:
         if self._training.source is not StepSource.OPTIMIZERS or self._rank.phase()[0] in _NOT_TRAINING:
             return
         self._batch_read = True
-        if self._rank.ahead and not is_exhausted:
+        if self._rank.is_heartbeat_ahead and not is_exhausted:
             self._begin_next_step()
 
     def before_step(self, optimizer: Any) -> None:
@@ -143,7 +143,7 @@ class OptimizerSteps:
             if not self._in_empty_step:
                 self._training.before_update(optimizer)
             # A new round begins, but no batch read has begun its step.
-            if self._rank.ahead and optimizer in self._round:
+            if self._rank.is_heartbeat_ahead and optimizer in self._round:
                 self._begin_next_step()
         self._running.append(weakref.ref(optimizer))
 
@@ -151,7 +151,7 @@ class OptimizerSteps:
         """Note that `optimizer.step()` has returned, and count a step if this completes one."""
         if self.ignore_steps:
             return
-        self.calls += 1
+        self.step_call_count += 1
         # If GradScaler has skipped the update, this is called without a `before_step`. The step counts all the same.
         if not self._running:
             self._training.before_update(optimizer)
@@ -167,8 +167,8 @@ class OptimizerSteps:
         if source is StepSource.SESSION:
             self._round.add(optimizer)  # to know which model is in training
         else:
-            self._rank.progressed()
-        if self.evaluating:
+            self._rank.report_progress()
+        if self.is_evaluating:
             self.end_evaluation()
         if source is StepSource.OPTIMIZERS:
             self._count(optimizer)
@@ -246,7 +246,7 @@ class OptimizerSteps:
         if done <= self._training.step:
             return
         self._training.skip_to(done)
-        if self._rank.ahead:
+        if self._rank.is_heartbeat_ahead:
             self._rank.announce_step(done + 1)
         else:
             self._begin_next_step()
@@ -255,9 +255,9 @@ class OptimizerSteps:
 
     def end_evaluation(self) -> None:
         """Leave the phase that `model.eval()` has entered, if any."""
-        if self.evaluating:
-            self.evaluating = False
-            self.evaluations += 1
+        if self.is_evaluating:
+            self.is_evaluating = False
+            self.evaluation_count += 1
             self._rank.enter_phase(Phase.STEP)
 
     def training_ended(self) -> bool:
@@ -274,23 +274,29 @@ class OptimizerSteps:
         those calls are ignored.
         """
         heartbeat = self._rank.heartbeat
-        if at_boundary or heartbeat is None or self._rank.over or self.guard.disabled or not self.training_ended():
+        if (
+            at_boundary
+            or heartbeat is None
+            or self._rank.has_script_ended
+            or self.guard.disabled
+            or not self.training_ended()
+        ):
             return
         phase, _ = heartbeat.phase
         # A last evaluation is left too, because no `model.train()` will follow to end it.
-        if phase is Phase.STEP or (self.evaluating and phase is Phase.EVAL):
-            self.evaluating = False
+        if phase is Phase.STEP or (self.is_evaluating and phase is Phase.EVAL):
+            self.is_evaluating = False
             heartbeat.enter_phase(Phase.OWN, AFTER_TRAINING)
 
     # The optimizers that train
 
-    def stepping(self) -> list[Any]:
+    def once_per_step_optimizers(self) -> list[Any]:
         """Return the optimizers that step once in each step."""
         return list(self._round)
 
-    def optimized(self) -> Iterator[list[Any]]:
+    def parameters_per_optimizer(self) -> Iterator[list[Any]]:
         """Yield the parameters of each optimizer that has stepped."""
-        for optimizer in self.stepping():
+        for optimizer in self.once_per_step_optimizers():
             groups = getattr(optimizer, "param_groups", ())
             yield [parameter for group in groups for parameter in group.get("params", ())]
 
@@ -310,7 +316,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     """Count the steps of all optimizers, also of existing ones."""
     steps = optimizer_steps_of(rank)
     count = steps.guard.wrap(steps.after_step)
-    progressed = Guard("progress reporting", rank.warn).wrap(rank.progressed)
+    progressed = Guard("progress reporting", rank.warn).wrap(rank.report_progress)
 
     def after_step(optimizer: Any) -> None:
         count(optimizer)

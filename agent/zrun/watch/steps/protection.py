@@ -71,7 +71,7 @@ class ProtectionReporter:
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
         # This process was started by the script, or is the script and has formed a group with other processes.
-        if loop == "plain" and (self._rank.spawned or self._rank.has_own_peers):
+        if loop == "plain" and (self._rank.is_spawned_worker or self._rank.has_own_peers):
             loop = "spawned"
         elif loop == "plain" and _is_in_generator():
             loop = "generator"

@@ -39,13 +39,13 @@ class PassRecord:
     """Gradients are off, or the rank is in the phase `eval`. Only the other reads can be training data."""
     indices: Any = None
     """The indices of the batch that is being read, or was just read. None for a stream, and while they are unknown."""
-    in_workers: dict[int, Any] = field(default_factory=dict)
+    indices_in_workers: dict[int, Any] = field(default_factory=dict)
     """The indices of the batches that the script has yet to receive from workers, by torch's number for them."""
-    skip: int = 0
+    batches_to_skip: int = 0
     """Set by `prepare`: the number of batches to drop from the sampler before this request."""
     is_empty: bool = False
     """Set by `prepare`: the pass ends without asking the sampler."""
-    parts: dict[type, Any] = field(default_factory=dict)
+    listener_data: dict[type, Any] = field(default_factory=dict)
     """A listener may keep its own data about the pass here, as one object under that object's class."""
 
     def note_request(self, iterator: Any, indices: Any) -> None:
@@ -53,7 +53,7 @@ class PassRecord:
         kept = list(indices) if type(indices) is list else indices  # a sampler may reuse its list
         # Only an iterator with workers numbers its requests. `_send_idx` is the number that this one will get.
         if hasattr(iterator, "_send_idx"):
-            self.in_workers[iterator._send_idx] = kept  # noqa: SLF001 - no public name
+            self.indices_in_workers[iterator._send_idx] = kept  # noqa: SLF001 - no public name
         else:
             self.indices = kept
 

@@ -129,7 +129,7 @@ class Reads:
             return original(iterator)
 
         # Through the record, `prepare` may have batches skipped, or end the pass.
-        record.skip = 0
+        record.batches_to_skip = 0
         for guard, prepare in self._preparing:
             try:
                 if not guard.disabled:
@@ -140,7 +140,7 @@ class Reads:
 
         if record.is_empty:
             raise StopIteration
-        for _ in range(record.skip):
+        for _ in range(record.batches_to_skip):
             original(iterator)
         indices = original(iterator)
         # Only `_end_read` removes noted indices, so they would pile up unless reads are wrapped too.
@@ -176,7 +176,7 @@ class Reads:
         # Workers normally deliver in order, so this read will return request number `_rcvd_idx`. With `in_order=False`
         # the indices stay unknown until `_end_read`. Without workers, `_request` sets them during the read.
         in_order = getattr(iterator, "_in_order", True)
-        record.indices = record.in_workers.get(getattr(iterator, "_rcvd_idx", -1)) if in_order else None
+        record.indices = record.indices_in_workers.get(getattr(iterator, "_rcvd_idx", -1)) if in_order else None
 
         running: list[tuple[Guard, Observation]] = []
         outcome: _Outcome = (None, None)
@@ -210,9 +210,9 @@ class Reads:
         # torch keeps a request in `_task_info` until it hands out the batch. So if requests 4, 5 and 6 were noted, and
         # only 5 and 6 are left there, this read has delivered batch 4.
         outstanding = getattr(iterator, "_task_info", ())
-        for number in list(record.in_workers):
+        for number in list(record.indices_in_workers):
             if number not in outstanding:
-                record.indices = record.in_workers.pop(number)
+                record.indices = record.indices_in_workers.pop(number)
 
         _batch, error = outcome
         if error is not None:

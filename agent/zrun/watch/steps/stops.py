@@ -132,7 +132,7 @@ class StopHandler:
         if not has_handler:
             self._rank.raise_flag(Flag.STOPPED_SAFE)
             raise SystemExit(0)
-        script_handlers.hand_over(self._rank)
+        script_handlers.leave_exit_to_script(self._rank)
 
     def _read_again(self) -> StopRequest | None:
         """Read the request again, because the control block appears empty while the agent writes it."""

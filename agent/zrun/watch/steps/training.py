@@ -71,13 +71,13 @@ class Training:
         self.source = StepSource.OPTIMIZERS
         self.step = 0
         """The number of completed steps. It continues across the trainings of a script, unless a Session begins."""
-        self.stops = StopHandler(rank)
+        self.stop_handler = StopHandler(rank)
         self.savers: list[Saver] = []
         """A saver that fails may remove itself and others, so each loop checks that a saver is still in the list.
 
         A saver that `acts_unasked` is called in every step. The others are called only for a stop or save request.
         """
-        self.protection = ProtectionReporter(rank)
+        self.protection_reporter = ProtectionReporter(rank)
         self.stop_step: int | None = None
         """During a stop, the step at which the agent was last told that this rank stops. None before that report."""
         self.has_stopped = False
@@ -124,7 +124,7 @@ class Training:
     def in_training_thread(self) -> bool:
         """Return whether the caller is the main or training thread of a monitored script that is still running."""
         is_ours = threading.get_ident() in (self._thread, self._main_thread)
-        return is_ours and self.rank.heartbeat is not None and not self.rank.over
+        return is_ours and self.rank.heartbeat is not None and not self.rank.has_script_ended
 
     # Before the first step
 
@@ -140,7 +140,7 @@ class Training:
         if not self.savers:
             self._looked_up_step = self.step
         self.savers.insert(0 if first else len(self.savers), saver)
-        self.protection.is_due = True
+        self.protection_reporter.is_due = True
         self.rank.raise_flag(Flag.STOPS_AT_STEP)
 
     def remove_saver(self, saver: Saver) -> None:
@@ -148,7 +148,7 @@ class Training:
         if saver not in self.savers:
             return
         self.savers.remove(saver)
-        self.protection.is_due = True
+        self.protection_reporter.is_due = True
         if not self.savers:
             self._request = StopKind.NONE
             # After a stop, the agent would otherwise end the rank in the middle of its cleanup.
@@ -164,13 +164,13 @@ class Training:
     def begin(self, source: StepSource, done: int) -> None:
         """Start a loop that `source` reports, after `done` steps of the job."""
         self.source = source
-        self.protection.is_due = True
+        self.protection_reporter.is_due = True
         self.continue_after(done)
         self._thread = threading.get_ident()
         self._began_at = None
         self._first_step_at = None
         self._poll_at = 0.0
-        self.rank.ahead = False  # the heartbeat shows no step that has yet to begin
+        self.rank.is_heartbeat_ahead = False  # the heartbeat shows no step that has yet to begin
         self.rank.enter_phase(Phase.FIRST_STEP)
 
     # A step
@@ -189,7 +189,7 @@ class Training:
             if saver.acts_unasked and saver in self.savers:
                 with saver.guard:
                     saver.begin_step()
-        self.stops.on_step_start(step)
+        self.stop_handler.on_step_start(step)
 
     def skip_to(self, step: int) -> None:
         """Count the steps up to `step` as completed by other ranks. The wait for them is not part of the next step."""
@@ -230,13 +230,13 @@ class Training:
             rank.heartbeat.complete_step(step, step_s)
             if rank.first_steps is not None:
                 rank.first_steps.record_step(step_s)
-            if rank.trace is not None:
-                batch = rank.heartbeat.batch() if rank.names_batches else None
-                rank.trace.record_step(step, batch, session=self.uses_session)
+            if rank.drill_tracer is not None:
+                batch = rank.heartbeat.batch() if rank.session_sets_batch_ids else None
+                rank.drill_tracer.record_step(step, batch, session=self.uses_session)
         for listener in tuple(rank.step_listeners):
             listener(step)
-        if self.protection.is_due:
-            self.protection.report(self.savers, self.source.value)
+        if self.protection_reporter.is_due:
+            self.protection_reporter.report(self.savers, self.source.value)
 
     def end_step(self, *, last: bool = False) -> None:
         """Take a snapshot, save or stop, as due. Call it at the safe point. Collective.
@@ -259,7 +259,7 @@ class Training:
                 with saver.guard:
                     saver.snapshot(last=last)
         # After a hand-over, the script's own signal handler is in charge of ending the rank.
-        if self.has_stopped or script_handlers.handed_over(self.rank):
+        if self.has_stopped or script_handlers.script_owns_exit(self.rank):
             return
 
         request = StopKind.NONE if last else self.pending_request()
@@ -273,12 +273,12 @@ class Training:
                     return
                 if request is StopKind.STOP and not self.has_stopped:
                     # `on_any_rank` is a collective OR, so that either all ranks exit or none does.
-                    has_handler = saver.on_any_rank(self.stops.script_handles_stop())
+                    has_handler = saver.on_any_rank(self.stop_handler.script_handles_stop())
                     self.has_stopped = True
         self._request = StopKind.NONE
 
         if self.has_stopped:
-            self.stops.leave(has_handler=has_handler)
+            self.stop_handler.leave(has_handler=has_handler)
 
     def _save(self, saver: Saver, request: StopKind, *, last: bool) -> bool:
         """Let one saver save. Return False if it must be asked again after the next step."""
@@ -300,7 +300,7 @@ class Training:
         # If the stop was delayed, only a newer save replaces the earlier report.
         if is_saved or self.stop_step is None:
             self.stop_step = self.step
-            self.stops.report_stop(self.step, saved=is_saved)
+            self.stop_handler.report_stop(self.step, saved=is_saved)
 
     def _may_stop_now(self, saver: Saver) -> bool:
         """Return False if the saver has yet to save, or wants a step for which all ranks have time. Collective."""
@@ -308,7 +308,7 @@ class Training:
             return False
         if not saver.delays_stop():
             return True
-        is_out_of_time = time.time() + self._step_s >= self.stops.delay_limit()
+        is_out_of_time = time.time() + self._step_s >= self.stop_handler.delay_limit()
         return saver.on_any_rank(is_out_of_time)
 
     def give_up_stop_if_late(self, *, in_loop: bool) -> None:
@@ -316,7 +316,7 @@ class Training:
 
         A source whose next safe point may never come calls it during a stop, from any thread.
         """
-        is_late = time.time() > self.stops.delay_limit() and self.stop_step is None and not self._is_saving
+        is_late = time.time() > self.stop_handler.delay_limit() and self.stop_step is None and not self._is_saving
         if (is_late or not in_loop) and not self.has_stopped:
             self.rank.lower_flag(Flag.STOPS_AT_STEP)
 
@@ -331,7 +331,7 @@ class Training:
         # With several optimizers, one batch takes several steps, and a request may name any of them.
         first = self._looked_up_step + 1
         self._looked_up_step = self.step
-        request = self.stops.on_steps_end(first, self.step)
+        request = self.stop_handler.on_steps_end(first, self.step)
         if request is StopKind.SAVE:
             for saver in tuple(self.savers):
                 if saver in self.savers:

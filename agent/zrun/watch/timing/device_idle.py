@@ -58,7 +58,7 @@ class IdleTimer:
         self._start_event: Any = None
         """The event before the current read, if that read is timed."""
         self._pending: list[tuple[Part, Any, Any, float]] = []
-        """The reads that `settle` has yet to charge: (part, start event, end event, seconds on the host)."""
+        """The reads that `charge_completed_reads` has yet to charge: (part, start event, end event, seconds on the host)."""
         self._spare_events: list[Any] = []
         """CUDA events that can be used again."""
 
@@ -74,7 +74,7 @@ class IdleTimer:
         if not is_timed:
             self._keeper.add(Part.UNKNOWN, host_s)
 
-    def settle(self) -> None:
+    def charge_completed_reads(self) -> None:
         """Charge the reads whose events are complete."""
         if self._pending:
             self._on_device(self._read_events)

@@ -28,7 +28,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         return
     # A single rank waits for nobody, so its 0 is known without measuring.
     if rank.world_size == 1:
-        rank.heartbeat.time.sees |= SEES_WAITS
+        rank.heartbeat.time_keeper.measured_wait_flags |= SEES_WAITS
         if not env.get(env.COMMAND):  # a command may add ranks
             return
     rank.step_listeners.append(HostWaits(patches, rank, rank.heartbeat).listener)
@@ -44,19 +44,21 @@ class HostWaits:
         self._patches = patches
         self._rank = rank
         self._heartbeat = heartbeat
-        self._time = heartbeat.time
+        self._time = heartbeat.time_keeper
         self._thread = 0
         self._waited_until = 0.0
         """The monotonic time at which the last charged wait ended, so that no wait is charged twice."""
-        # `hidden` keeps torch.compile from tracing the listener.
-        self.listener = dynamo.hidden(Guard("measuring the waits for other ranks", rank.warn).wrap(self._attach_if_due))
+        # `hide_from_compiler` keeps torch.compile from tracing the listener.
+        self.listener = dynamo.hide_from_compiler(
+            Guard("measuring the waits for other ranks", rank.warn).wrap(self._attach_if_due)
+        )
 
     def _attach_if_due(self, _step: int) -> None:
         """At the end of a step, attach the hooks if there has been a collective, and then stop listening."""
         if self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return
         self._rank.step_listeners.remove(self.listener)
-        self._time.sees &= ~SEES_WAITS  # it was set if this rank began alone
+        self._time.measured_wait_flags &= ~SEES_WAITS  # it was set if this rank began alone
         self._thread = threading.get_ident()
         if recorder.collective_device() is None:
             self._patches.around("distributed.Work.wait", self._timed)
@@ -67,15 +69,15 @@ class HostWaits:
 
     def _counts(self) -> bool:
         """Whether a wait is training time: not in an evaluation or save, another thread or a forked child."""
-        return self._time.counts_waits and threading.get_ident() == self._thread and not self._rank.child
+        return self._time.counts_waits and threading.get_ident() == self._thread and not self._rank.is_forked_child
 
     def _timed(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not self._counts():
             return wait(*args, **kwargs)
         mark = self._time.mark()
         result = wait(*args, **kwargs)
-        self._time.charge(Part.RANKS, mark)
-        self._time.sees |= SEES_WAITS
+        self._time.add_time_since(Part.RANKS, mark)
+        self._time.measured_wait_flags |= SEES_WAITS
         self._waited_until = time.monotonic()
         return result
 
@@ -85,7 +87,7 @@ class HostWaits:
         mark = self._time.mark()
         yield
         if self._counts():
-            self._time.charge(Part.RANKS, mark)
+            self._time.add_time_since(Part.RANKS, mark)
 
     def _timed_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Count the end of a backward pass, from its last collective on, as a wait.
@@ -100,5 +102,5 @@ class HostWaits:
             if entered_at > max(began_at, self._waited_until):
                 self._waited_until = time.monotonic()
                 self._time.add(Part.RANKS, self._waited_until - entered_at)
-                self._time.sees |= SEES_WAITS
+                self._time.measured_wait_flags |= SEES_WAITS
         return result

@@ -34,7 +34,7 @@ def exit_after_caller(folder: CommandFolder) -> NoReturn:
             _await_hosts_script(context, received_signals)
         else:
             _await_or_kill_caller(folder, caller_pid, context.host_pid)
-    raise SystemExit(folder.ended())
+    raise SystemExit(folder.requested_exit_status())
 
 
 def _await_hosts_script(context: CommandContext, received_signals: list[int]) -> None:
@@ -51,7 +51,7 @@ def _await_or_kill_caller(folder: CommandFolder, caller_pid: int, host_pid: int)
     """Wait for the caller to exit. Kill it if it still lives _CALLER_ENDS_S after the last launch has ended."""
     deadline = time.monotonic() + _CALLER_ENDS_S
     while _both_live(caller_pid, host_pid):
-        if folder.running():
+        if folder.running_takeovers():
             deadline = time.monotonic() + _CALLER_ENDS_S
         elif time.monotonic() >= deadline:
             os.kill(caller_pid, signal.SIGKILL)  # it has a handler that does not exit

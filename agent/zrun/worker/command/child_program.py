@@ -20,7 +20,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.script_handlers import end_ordered
+from zrun.watch.rank.script_handlers import has_agent_ordered_exit
 from zrun.worker.command.signal_handlers import handling_signals
 
 _POLL_S: Final = 0.05
@@ -40,7 +40,7 @@ class ChildProgram:
         With `should_launch`, the program is expected to start a training, and the user is warned if zrun saw none.
         """
         with handling_signals(self._pass_on):
-            while self._process.poll() is None and self._folder.ended() is None:
+            while self._process.poll() is None and self._folder.requested_exit_status() is None:
                 time.sleep(_POLL_S)
 
         if not has_spawned_group():
@@ -65,13 +65,13 @@ class ChildProgram:
         if number != signal.SIGTERM:
             self._is_interrupted = True
 
-        if self._folder.relay(number):
+        if self._folder.relay_signal(number):
             return  # a running launch has taken it
-        if number == signal.SIGTERM and not end_ordered(self._rank):
+        if number == signal.SIGTERM and not has_agent_ordered_exit(self._rank):
             # This is a scheduler's notice of preemption. The agent arranges the stop, and then sends its own SIGTERM.
             return
         if self._folder.has_launched():
             # The earlier launches are over. End the whole command, so that it starts no further one.
-            self._folder.end(processes.status_after(number))
+            self._folder.request_exit(processes.status_after(number))
         else:
             self._process.send_signal(number)

@@ -52,4 +52,4 @@ def trains_itself(rank: RankContext) -> bool:
 
     A fork of the rank, such as a loader's worker, has no heartbeat, and counts as a part of the training.
     """
-    return has_group_or_session(rank) or rank.heartbeat is None or rank.heartbeat.completed() > 0
+    return has_group_or_session(rank) or rank.heartbeat is None or rank.heartbeat.completed_step() > 0

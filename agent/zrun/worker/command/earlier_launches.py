@@ -29,7 +29,7 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
 
     verdict: dict[str, object] = {}
     with suppress(OSError, ValueError):  # a run that was killed has no verdict
-        verdict = json.loads(RunFolder(run_dir).verdict.read_text())
+        verdict = json.loads(RunFolder(run_dir).verdict_file.read_text())
     state = verdict.get("state")
     # A run that has failed or was stopped resumes only with `--resume`, unless it has merely run out of time.
     if state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out"):

@@ -28,7 +28,7 @@ def hide_rank_variables(
     """
     for name in env.FROM_LAUNCHER:
         env.drop(name)
-    env.change(user_variables | (_node_variables(nodes) if nodes else {}))
+    env.set_or_unset(user_variables | (_node_variables(nodes) if nodes else {}))
     if nodes is None:
         lightning.own_ranks.append(OwnRanks(rank))  # lets Lightning add its ranks to this job
 
@@ -41,14 +41,14 @@ def hide_rank_variables(
 def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
     """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK.
 
-    It then trains as the only rank. That does not apply in a process that it has forked, where `host.child` is set.
+    It then trains as the only rank. That does not apply in a process that it has forked, where `host.is_forked_child` is set.
     """
 
     def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
         # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
-        if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not host.child:
+        if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not host.is_forked_child:
             # A variable that is set by now, such as the script's own MASTER_PORT, keeps its value.
-            env.change(rank_variables | env.select(env.FROM_LAUNCHER))
+            env.set_or_unset(rank_variables | env.select(env.FROM_LAUNCHER))
         return original(url, rank, *args, **kwargs)
 
     # "lone-rank" is this hook's name, by which the user can switch it off.

@@ -64,7 +64,7 @@ class Host:
             torchrun.before_launch.append(self._new_processes.require_room_for_launcher)
             launchers.watch(str(Path.cwd()), arguments)
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
-                hooks.listen(self._new_processes.examine)
+                hooks.on_audit_events(self._new_processes.examine)
                 # `is_program` means a command that runs once per node, or one that is no Python script. It may
                 # replace this process through exec. execv is routed to execve, so that one hook handles both.
                 if command is not None and command.is_program:
@@ -98,9 +98,9 @@ class Host:
             hide_rank_variables(rank, self._rank_variables, command.user_variables, nodes)
         if command.is_program:
             # These variables make each Python process below the command load zrun's hooks.
-            env.change(injection.variables(folder, env.snapshot()))
+            env.set_or_unset(injection.variables(folder, env.snapshot()))
             # Warn of processes below the command that seem to train without those hooks.
-            self._launches.escapes = processes.Escapes(rank.warn, context.fields["secrets"])
+            self._launches.unwatched_training_check = processes.Escapes(rank.warn, context.fields["secrets"])
         rank.pollers.append(self._launches.poll)
         return folder
 
@@ -142,7 +142,7 @@ class Host:
         rank = self._rank
         command = self._command
         # A fork of the rank is not the host, so it may exec as usual. So may a rank whose `_set_up` has not succeeded.
-        if rank.child or rank.command is None or command is None:
+        if rank.is_forked_child or rank.command is None or command is None:
             return original(path, argv, env)
         # The new program is a script for this same Python, which can go on as this rank.
         if reexec.wrap_command(path, argv, sys.executable) is not None:

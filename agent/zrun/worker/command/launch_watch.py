@@ -3,8 +3,8 @@
 Say that `zrun python sweep.py` calls torchrun three times. During those launches, the script makes no progress, which
 is no hang. If the second is preempted, the script must end too, or it would go on to the third.
 
-The CommandFolder has the facts. `running()` lists the launches. Any process may call `end(status)` to ask for the end
-of the whole command, and `ended()` returns that status, or None.
+The CommandFolder has the facts. `running_takeovers()` lists the launches. Any process may call `request_exit(status)` to ask for the end
+of the whole command, and `requested_exit_status()` returns that status, or None.
 """
 
 import os
@@ -22,7 +22,7 @@ from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandFolder
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.script_handlers import end_ordered
+from zrun.watch.rank.script_handlers import has_agent_ordered_exit
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.worker.command.description import trains_itself
 from zrun.worker.command.signal_handlers import handling_signals
@@ -47,7 +47,7 @@ class LaunchWatch:
     def __init__(self, rank: RankContext, folder: CommandFolder) -> None:
         self._rank = rank
         self._folder = folder
-        self.escapes: processes.Escapes | None = None
+        self.unwatched_training_check: processes.Escapes | None = None
         """Warns of processes that seem to train without zrun watching them."""
         self.is_suspended = False
         """The script has launched, so zrun looks for neither hangs nor errors in this rank."""
@@ -61,23 +61,23 @@ class LaunchWatch:
         folder = self._folder
         if at_boundary:  # the training thread calls all pollers too, but this one is for the watcher thread
             return
-        is_ordinary_rank = not self.is_suspended and trains_itself(rank) and not folder.running()
+        is_ordinary_rank = not self.is_suspended and trains_itself(rank) and not folder.running_takeovers()
         if is_ordinary_rank:
             return
-        if self.escapes is not None and rank.rank == 0:
-            self.escapes.look()
+        if self.unwatched_training_check is not None and rank.rank == 0:
+            self.unwatched_training_check.look()
 
-        if folder.running():
+        if folder.running_takeovers():
             self._suspend_watching()
-        elif folder.ended() == _SPARE_COPY:
+        elif folder.requested_exit_status() == _SPARE_COPY:
             self._exit_as_spare_copy()
-        elif folder.ended() is not None:
+        elif folder.requested_exit_status() is not None:
             self._end_script()
         elif self.is_suspended and trains_itself(rank):
             self._resume_watching()
-        elif self.is_suspended and end_ordered(rank):
+        elif self.is_suspended and has_agent_ordered_exit(rank):
             # The agent is ending this job, but the launch that got its signal has succeeded nevertheless.
-            folder.end(Exit.PREEMPTED)
+            folder.request_exit(Exit.PREEMPTED)
 
     def _suspend_watching(self) -> None:
         self._rank.raise_flag(Flag.REPLACED)  # the agent expects no progress for now
@@ -90,7 +90,7 @@ class LaunchWatch:
     def _resume_watching(self) -> None:
         self.is_suspended = False
         self._rank.catches_errors = False
-        self._rank.progressed()
+        self._rank.report_progress()
         self._rank.lower_flag(Flag.REPLACED)
 
     def _exit_as_spare_copy(self) -> NoReturn:
@@ -107,7 +107,7 @@ class LaunchWatch:
         2. The agent orders the rank's end, after which a SIGTERM raises EndedByAgent in the script.
         3. A later poll sends that signal, and ends the command's other processes, for which the script may be waiting.
         """
-        if not end_ordered(self._rank):
+        if not has_agent_ordered_exit(self._rank):
             self._rank.raise_flag(Flag.TERM_SEEN)
         elif not self._is_ending:
             self._is_ending = True
@@ -117,21 +117,23 @@ class LaunchWatch:
     def finish(self, error: BaseException | None) -> None:
         """Wait for the script's launches. If the command was asked to end, raise in place of the script's outcome."""
         folder = self._folder
-        if self._rank.child:  # a fork of the script
+        if self._rank.is_forked_child:  # a fork of the script
             return
-        has_reached_launcher = folder.has_launched() or folder.running() or folder.ended() == _SPARE_COPY
+        has_reached_launcher = (
+            folder.has_launched() or folder.running_takeovers() or folder.requested_exit_status() == _SPARE_COPY
+        )
         if not has_reached_launcher:
             return
 
         # The launches are separate jobs, so signals must be relayed to them while this process waits.
         if isinstance(error, KeyboardInterrupt):
-            folder.relay(signal.SIGINT)
-        with handling_signals(folder.relay):
+            folder.relay_signal(signal.SIGINT)
+        with handling_signals(folder.relay_signal):
             if isinstance(error, KeyboardInterrupt | EndedByAgent):
-                folder.end(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
+                folder.request_exit(Exit.INTERRUPTED if isinstance(error, KeyboardInterrupt) else Exit.PREEMPTED)
             processes.await_launches(folder)
 
-            requested_status = folder.ended()
+            requested_status = folder.requested_exit_status()
             if requested_status is None:
                 self._record_status(exit_code_of(error) if error else 0)
                 self._advise_after_failure()
@@ -164,9 +166,9 @@ class LaunchWatch:
     def _await_end_request(self) -> None:
         """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""
         deadline = time.monotonic() + _AGENT_ANSWERS_S
-        if not end_ordered(self._rank):
+        if not has_agent_ordered_exit(self._rank):
             self._rank.raise_flag(Flag.TERM_SEEN)
-        while not end_ordered(self._rank) and time.monotonic() < deadline:
+        while not has_agent_ordered_exit(self._rank) and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
     def failure(self) -> CommandFailedError | None:

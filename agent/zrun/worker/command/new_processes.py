@@ -88,7 +88,7 @@ class NewProcesses:
             return
         with Guard("the take-over of this launch", self._rank.warn):
             if variables is None:
-                env.change(injection.variables(self._folder, env.snapshot()))
+                env.set_or_unset(injection.variables(self._folder, env.snapshot()))
             else:
                 variables.update(injection.variables(self._folder, variables))
 

@@ -48,13 +48,13 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         return None
     # If the command itself runs in several ranks of this node, only the first copy launches. The others end with 0.
     if context.is_spare_copy:
-        folder.end(0)
-    # `ended()` has an exit status once the whole command must end, as after a preemption.
-    if folder.ended() is not None:
+        folder.request_exit(0)
+    # `requested_exit_status()` has an exit status once the whole command must end, as after a preemption.
+    if folder.requested_exit_status() is not None:
         exit_after_caller(folder)
 
     # The launch gets the launcher's environment, without the entries that have loaded zrun's hooks into it.
-    launch_env = injection.without(env.snapshot() if variables is None else variables)
+    launch_env = injection.without_injected_paths(env.snapshot() if variables is None else variables)
     request_file = _write_request(folder, context, launch, launch_env)
     takeover_env = _takeover_environment(context, launch_env)
     flush_streams()
@@ -67,15 +67,15 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
         _decline(launch, f"{context.python} cannot be started: {error.strerror}")
         return None
 
-    folder.register(process.pid)
+    folder.register_takeover(process.pid)
     # A task of srun also passes on the signals with which Slurm warns of its time limit.
     relayed = {*RELAYED, *WARNINGS} if launch.is_task else RELAYED
-    with handling_signals(lambda number: folder.relay(number, process.pid), relayed):
+    with handling_signals(lambda number: folder.relay_signal(number, process.pid), relayed):
         status = process.wait()
         # A signal has killed the takeover process, which ends the whole command.
         if status < 0:
-            folder.end(processes.status_after(-status))
-        if folder.ended() is not None:
+            folder.request_exit(processes.status_after(-status))
+        if folder.requested_exit_status() is not None:
             exit_after_caller(folder)
 
     if request_file.exists():  # the takeover process removes it once it has accepted the launch
@@ -97,7 +97,7 @@ def _write_request(
 
 def _takeover_environment(context: CommandContext, launch_env: Mapping[str, str]) -> dict[str, str]:
     """Return the launch's variables, with PYTHONPATH and the like as zrun had them before the command changed them."""
-    merged_env = env.without_own(launch_env) | context.own_variables
+    merged_env = env.without_zrun_variables(launch_env) | context.own_variables
     # In `own_variables`, None stands for a variable that was not set.
     takeover_env = {name: value for name, value in merged_env.items() if value is not None}
     # If a script is started again as a job, INHERITED has the variables that it had set, which its ranks need.
@@ -131,9 +131,9 @@ def await_stop(number: int) -> None:
     folder = CommandFolder.from_env()
     if folder is None:
         return
-    with handling_signals(folder.relay):
-        folder.relay(number)
-        while folder.running():
+    with handling_signals(folder.relay_signal):
+        folder.relay_signal(number)
+        while folder.running_takeovers():
             time.sleep(_POLL_S)
 
 

@@ -3,7 +3,7 @@
 When srun's tasks join into one job, each runs its script a second time (tasks.py). A script that demands a new output
 folder would then fail, because its first start has created that folder.
 
-So the first start records what it creates, and `hand_over` writes the list to a file, which ZRUN_TASK_FOLDERS names.
+So the first start records what it creates, and `write_new_paths` writes the list to a file, which ZRUN_TASK_FOLDERS names.
 Until the second start reaches its process group, restart/script_saves/earlier_output treats those paths like the output
 of an earlier attempt.
 """
@@ -25,7 +25,7 @@ _was_new: Final[dict[str, bool]] = {}
 
 def record(hooks: Patches) -> None:
     """Begin to record the paths that this process creates."""
-    hooks.listen(_on_file_event)
+    hooks.on_audit_events(_on_file_event)
 
 
 def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -43,7 +43,7 @@ def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
             _was_new[path] = not os.path.lexists(path)
 
 
-def hand_over(private_folder: Path) -> dict[str, str]:
+def write_new_paths(private_folder: Path) -> dict[str, str]:
     """Write the list of new paths, except zrun's own, and return the environment variable that names it.
 
     A failed write is ignored, because the other tasks are already starting again and need this one.

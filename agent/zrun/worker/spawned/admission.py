@@ -18,7 +18,7 @@ from zrun.watch.rank.context import RankContext
 _POLL_S: Final = 0.01
 
 
-def announce(sender: RankContext, pid: int, number: int, size: int, rendezvous: str | None) -> Path:
+def register_with_agent(sender: RankContext, pid: int, number: int, size: int, rendezvous: str | None) -> Path:
     """Ask the agent to watch a process as rank `number` of `size`. Return its new heartbeat block. Raises OSError.
 
     `rendezvous` identifies the process group that it joins. It is None for the ranks that Lightning starts, which run

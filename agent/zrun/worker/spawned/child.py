@@ -103,7 +103,7 @@ class WorkerContext(RankContext):
 
     def fail_rank(self, error: BaseException) -> None:
         """Report the error as the one that has ended the rank's script."""
-        report.investigate(self, error)
+        report.search_bad_sample(self, error)
         super().note(
             RankEventKind.ERROR_REPORT, **report.record_origin(self, error), **report.describe(error), final=True
         )
@@ -140,7 +140,7 @@ def set_up(start: WorkerStart) -> None:
 
 def own_start() -> WorkerStart | None:
     """Return this process's WorkerStart, or None if it has none, or has only inherited its parent's by a fork."""
-    if not _current or _current[0].context.child:  # a fork sets `child` in the inherited context
+    if not _current or _current[0].context.is_forked_child:  # a fork sets `is_forked_child` in the inherited context
         return None
     return _current[0].start
 
@@ -153,17 +153,17 @@ def new_context(start: WorkerStart, number: int, size: int) -> WorkerContext:
         world_size=size,
         attempt=int(env.get(env.ATTEMPT) or 0),
         settings=RankSettings.from_json(env.get(env.SETTINGS)),
-        notes=RankEventWriter(Path(start.notes), agent_wake_path) if start.notes is not None else None,
-        spools=start.spools,
+        event_writer=RankEventWriter(Path(start.notes), agent_wake_path) if start.notes is not None else None,
+        output_streams=start.spools,
         stderr_spool=Path(start.stderr_spool) if start.stderr_spool is not None else None,
-        spawned=True,
+        is_spawned_worker=True,
     )
 
     if _current:
         previous_context = _current[0].context
-        previous_context.forget()
+        previous_context.detach_after_fork()
         worker.part(GroupTimeouts).adopt(previous_context.part(GroupTimeouts))
-    os.register_at_fork(after_in_child=worker.forget)
+    os.register_at_fork(after_in_child=worker.detach_after_fork)
     _current[:] = [_SetUp(worker, start)]
     return worker
 

@@ -28,7 +28,7 @@ _guard: Final = Guard("the report of the workers' exits", partial(patches.warn_o
 
 def hook_signals(hooks: Patches) -> None:
     """Listen to Python's audit events for sending a signal and for starting a command."""
-    hooks.listen(_guard.wrap(_on_audit_event))
+    hooks.on_audit_events(_guard.wrap(_on_audit_event))
 
 
 def hook_multiprocessing(hooks: Patches) -> None:

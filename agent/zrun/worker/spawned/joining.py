@@ -51,7 +51,7 @@ class _Process:
         hooks.on_lookup("BaseProcess._bootstrap", self._guard.wrap(self._wrap_run))
 
     def hook_reads(self, hooks: Patches) -> None:
-        hooks.listen(self._guard.wrap(self._remember_read))
+        hooks.on_audit_events(self._guard.wrap(self._remember_read))
 
     def install(self, name: str, attach: Callable[[Patches], None]) -> None:
         """Call `attach` once the module of the hook table's feature `name` is imported.

@@ -51,7 +51,7 @@ class OwnRanks:
         rank = self._rank
         if rank.heartbeat is None:
             return "it is a child of the script"
-        if framework_steps_of(rank).has_begun or (rank.settings.capture_loop and rank.heartbeat.completed()):
+        if framework_steps_of(rank).has_begun or (rank.settings.capture_loop and rank.heartbeat.completed_step()):
             return "it has already trained on one device"  # zrun's states of this job are those of a single rank
         return ""
 
@@ -75,7 +75,7 @@ class OwnRanks:
         self._rank.world_size = len(self._pids) + 1
         # Ask the agent to watch each new process as a rank.
         for number, pid in enumerate(self._pids, 1):
-            admission.announce(self._rank, pid, number, self._rank.world_size, rendezvous=None)
+            admission.register_with_agent(self._rank, pid, number, self._rank.world_size, rendezvous=None)
 
     def _await_others(self) -> None:
         """Give the other ranks a moment to finish their files, because an exit with a status ends them."""
@@ -90,7 +90,7 @@ class OwnRanks:
     def _start_rank(self, command: Sequence[str], /, **options: Any) -> "subprocess.Popen[bytes]":
         """Stand in for the launcher's Popen."""
         # The new rank loads zrun through its command, so remove the variables that would inject zrun's hooks.
-        launcher_env = injection.without(options.pop("env"))
+        launcher_env = injection.without_injected_paths(options.pop("env"))
         variables = {name: value for name, value in launcher_env.items() if name not in _COMMAND_VARIABLES}
         variables[env.ADDED_RANK] = str(len(self._pids) + 1)
         process = subprocess.Popen(

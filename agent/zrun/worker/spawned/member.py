@@ -80,7 +80,9 @@ class Membership:
     def prepare(self) -> None:
         """Find this process's WorkerStart, if it may become a rank, and set it up unless that has been done."""
         # The script has called a launcher such as torchrun, so zrun will not restart it. Its children stay helpers.
-        if (command := CommandFolder.from_env()) is not None and (command.has_launched() or command.running()):
+        if (command := CommandFolder.from_env()) is not None and (
+            command.has_launched() or command.running_takeovers()
+        ):
             self._start = None
             return
 
@@ -127,7 +129,7 @@ class Membership:
             atexit.register(self._end_at_exit)
         else:
             # The process has been a rank of an earlier group.
-            streams = self._rank.spools
+            streams = self._rank.output_streams
             self._stop_watching()
 
         rank = child.new_context(start, number, size)
@@ -137,16 +139,16 @@ class Membership:
         rank.script_caller = Membership.join.__code__
         self._rank = rank
 
-        # `announce` creates a heartbeat block, and tells the agent of the new rank.
+        # `register_with_agent` creates a heartbeat block, and tells the agent of the new rank.
         rank.heartbeat = HeartbeatWriter(
-            admission.announce(rank, self.pid, number, size, admission.current_rendezvous())
+            admission.register_with_agent(rank, self.pid, number, size, admission.current_rendezvous())
         )
         rank.enter_phase(Phase.SETUP)
 
         # The shim then creates the *spools*, which carry the rank's output to its own log. If that takes too long, the
         # output stays where it has gone so far.
         folder = Path(env.get(env.SPOOL_DIR))
-        rank.spools = {}
+        rank.output_streams = {}
         if admission.wait(_ADMISSION_S):
             _connect_output(rank, folder, streams)
 
@@ -165,14 +167,14 @@ class Membership:
     def end(self, error: BaseException | None) -> None:
         """Report how the process's function or script has ended."""
         rank = self._rank
-        if rank is None or rank.heartbeat is None or rank.over:
+        if rank is None or rank.heartbeat is None or rank.has_script_ended:
             return
         if isinstance(error, SystemExit) and error.code and error.__context__ is not None:
             error = error.__context__  # mp.spawn exits from its except clause
         if error is None or isinstance(error, SystemExit):
             report.send_finished(rank, 0 if error is None else report.exit_code_of(error))
         else:
-            for chained_error in report.chain(error):
+            for chained_error in report.exception_chain(error):
                 hook_frames.remove_from(chained_error)
             report.send(rank, error, final=True)
         recorder_of(rank).flush()
@@ -197,5 +199,7 @@ def _connect_output(rank: RankContext, folder: Path, streams: dict[int, MarkedSt
         if stream.is_connected:
             with suppress(OSError):
                 output.connect(folder, rank.rank, descriptor)
-                rank.spools[descriptor] = MarkedStream.open(descriptor, inlet_path(folder, rank.rank, descriptor))
+                rank.output_streams[descriptor] = MarkedStream.open(
+                    descriptor, inlet_path(folder, rank.rank, descriptor)
+                )
     rank.stderr_spool = spool_path(folder, rank.rank, 2)

@@ -38,8 +38,8 @@ class NewWorkers:
         """Count `process` into a generation and return what it needs, or return None if it is no worker."""
         rank = self._rank
         is_from_mp_spawn = joining.is_from_torch_spawn(process)
-        # A fork of the script (`rank.child`) starts only helpers. So does a script with a process group or a Session.
-        if rank.child or script_children.has_group_or_session(rank):
+        # A fork of the script (`rank.is_forked_child`) starts only helpers. So does a script with a process group or a Session.
+        if rank.is_forked_child or script_children.has_group_or_session(rank):
             return None
         if not (is_from_mp_spawn or self._may_train(process)):
             return None
@@ -70,7 +70,7 @@ class NewWorkers:
         (`has_own_peers`). The answer is also True in a fork of the script, which has no heartbeat.
         """
         rank = self._rank
-        return rank.heartbeat is None or (rank.heartbeat.completed() > 0 and not rank.has_own_peers)
+        return rank.heartbeat is None or (rank.heartbeat.completed_step() > 0 and not rank.has_own_peers)
 
     def _begin_generation(self) -> None:
         tracker = find_tracker()
@@ -92,15 +92,15 @@ class NewWorkers:
         trained_until = self._trained_until
         # The script has itself been rank 0 of a group. Its new peers must continue from its step count.
         if rank.has_own_peers and rank.heartbeat is not None:
-            trained_until = rank.heartbeat.completed() or trained_until
+            trained_until = rank.heartbeat.completed_step() or trained_until
 
         return WorkerStart(
             rank=rank.rank,
             variables={},
             store=replace(launcher_variables.store),  # a copy of the rendezvous store's address
-            notes=str(rank.notes.path) if rank.notes is not None else None,
+            notes=str(rank.event_writer.path) if rank.event_writer is not None else None,
             # These are stdout and stderr, without their shared memory, which cannot be pickled.
-            spools={number: stream.without_slot() for number, stream in rank.spools.items()},
+            spools={number: stream.without_slot() for number, stream in rank.output_streams.items()},
             stderr_spool=str(rank.stderr_spool) if rank.stderr_spool is not None else None,
             # The tracker in the new process continues from what this one knows.
             handover=tracker.handover.for_worker() if tracker is not None else None,

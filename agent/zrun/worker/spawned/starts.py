@@ -61,7 +61,7 @@ def install_invitation(patches: Patches, rank: RankContext) -> None:
         return
     env.put(env.INVITATION, str(Path(env.get(env.SHM_DIR), "invitation")))
     # Bring the invitation up to date at each audit event that starts a process.
-    patches.listen(lambda *_: rank.part(_Spawner).invite())
+    patches.on_audit_events(lambda *_: rank.part(_Spawner).invite())
     joining.watch()  # installs the hooks that notice a process group, and the exits of children
 
 
@@ -96,7 +96,7 @@ class _Spawner:
     def invite(self) -> None:
         """Write the invitation, or remove it once the script trains by itself. Call before any process starts."""
         rank = self._rank
-        if rank.child or not env.get(env.INVITATION):  # a fork of the script invites nobody
+        if rank.is_forked_child or not env.get(env.INVITATION):  # a fork of the script invites nobody
             return
         invitation = Path(env.get(env.INVITATION))
         self._is_inviting = not self._new_workers.trains_alone() and not script_children.has_group_or_session(rank)

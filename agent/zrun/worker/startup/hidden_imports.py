@@ -51,7 +51,7 @@ class ImportEffects:
         for index, finder in self.finders:
             # A finder that was first becomes first again, and any other goes last.
             sys.meta_path.insert(len(sys.meta_path) if index else 0, finder)
-        env.change(self.variables)
+        env.set_or_unset(self.variables)
 
 
 class HiddenImports:
@@ -95,10 +95,10 @@ class HiddenImports:
         if (module := self._hidden.get(name)) is None or not is_importing():
             return None
 
-        # `before` describes the process as it is now. The preloaded modules are valid only if that equals `first`, the
+        # `describe_before_import` describes the process as it is now. The preloaded modules are valid only if that equals `first`, the
         # description from the earlier attempt. A forked child of the rank cannot start over, and uses them anyway.
         first = self._first
-        if not self._rank.child and self._state.before(first.module) != first:
+        if not self._rank.is_forked_child and self._state.describe_before_import(first.module) != first:
             self._rank.warn(
                 f"before it imports {first.module}, the script does something other than in the previous attempt, "
                 "so it starts over without the standby's imports"
@@ -126,14 +126,16 @@ class HiddenImports:
         if at_boundary and self._must_set_late_variables and not self._hidden:
             self._must_set_late_variables = False
             changed = self._state.variables()
-            env.change({name: value for name, value in self._effects.late_variables.items() if name not in changed})
+            env.set_or_unset(
+                {name: value for name, value in self._effects.late_variables.items() if name not in changed}
+            )
 
     def _compare_variables(self, at_boundary: bool) -> None:
         """Once the training is under way, check that the script has set its variables as in the earlier attempt."""
         heartbeat = self._rank.heartbeat
         if not at_boundary or not self._must_compare_variables or heartbeat is None:
             return
-        if step := heartbeat.completed():
+        if step := heartbeat.completed_step():
             self._seen_steps.add(step)
         # Wait for a second step number. The first may only be the step that the script has resumed from.
         if len(self._seen_steps) > 1:

@@ -91,7 +91,7 @@ class ProcessState:
         self._script_dir = script_dir
         self._libraries: list[str] = []
         if patches := acquire("standby-libraries"):
-            patches.listen(self._record_library)
+            patches.on_audit_events(self._record_library)
 
     def _record_library(self, _event: str, args: tuple[Any, ...]) -> None:
         """Note a native library that is loaded before torch. Later loads would include zrun's own."""
@@ -104,7 +104,7 @@ class ProcessState:
         changed = {name for name, _ in now.items() ^ before.items() if not name.startswith("ZRUN_")}
         return {name: now.get(name) for name in sorted(changed)}
 
-    def before(self, module: str) -> Import:
+    def describe_before_import(self, module: str) -> Import:
         """Describe the process as it is now, just before `module` is imported."""
         modules = sys.modules.copy()
         loaded = {name for name in modules if "." not in name and not is_standard(name)}
@@ -186,7 +186,7 @@ class ImportRecorder:
                 return
         if is_importing():
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
-                self._imports.append(_SeenImport(self._state.before(name), nested=[]))
+                self._imports.append(_SeenImport(self._state.describe_before_import(name), nested=[]))
 
     def poll(self, at_boundary: bool) -> None:
         """Write the record if it has grown, and for the last time once a step has completed.
@@ -198,7 +198,7 @@ class ImportRecorder:
         if self._done or heartbeat is None or not self._writing.acquire(blocking=False):
             return
         try:
-            self._done = at_boundary and heartbeat.completed() > 0
+            self._done = at_boundary and heartbeat.completed_step() > 0
             due = at_boundary or time.monotonic() > self._written_at + _WRITE_EVERY_S
             if self._done or (due and len(self._imports) > self._written_count):
                 self._written_count = len(self._imports)
@@ -240,5 +240,5 @@ def without_secrets(variables: Variables) -> Variables:
     return {
         name: value
         for name, value in variables.items()
-        if not (_SECRET.search(name) or _URL_WITH_LOGIN.search(value or "") or declared.finds(value or ""))
+        if not (_SECRET.search(name) or _URL_WITH_LOGIN.search(value or "") or declared.finds_secret_in(value or ""))
     }

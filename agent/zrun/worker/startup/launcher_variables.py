@@ -60,7 +60,7 @@ def apply(rank: RankContext) -> None:
     # The agent has worked out the values of the user's command. None unsets a variable.
     changes: dict[str, str | None] = json.loads(env.get(env.VARIABLES) or "{}")
     env.drop(env.VARIABLES)
-    env.change(changes)
+    env.set_or_unset(changes)
     _applied.update({name: value for name, value in changes.items() if value is not None})
 
     if log_dir := env.get(env.LOG_DIR):
@@ -96,7 +96,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
             _scripts_own[key] = value
         return original(environment, key, value)
 
-    patches.listen(assigned)
+    patches.on_audit_events(assigned)
     patches.around("_Environ.setdefault", setdefault)
 
 
@@ -109,7 +109,7 @@ def as_under_python() -> dict[str, str | None]:
 
 def adopt(variables: dict[str, str | None], ranks_store: Store) -> None:
     """In one of the script's workers, apply the changes from `as_under_python`, and copy its rank's `store`."""
-    env.change(variables)
+    env.set_or_unset(variables)
     store.address = ranks_store.address
     store.port = ranks_store.port
     store.is_private = ranks_store.is_private

@@ -36,7 +36,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         try:
             store = original(*args, **kwargs)
         finally:
-            env.change({_USE_AGENT_STORE: before.get(_USE_AGENT_STORE)})
+            env.set_or_unset({_USE_AGENT_STORE: before.get(_USE_AGENT_STORE)})
 
         with guard:
             return _without_old_keys(rank, store, arguments["port"])
@@ -51,7 +51,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         zruns_store = launcher_variables.store
         if str(url).startswith("env://") and zruns_store.port:
             defaults = {"MASTER_ADDR": zruns_store.address, "MASTER_PORT": str(zruns_store.port)}
-            env.change({name: value for name, value in defaults.items() if not env.get(name)})
+            env.set_or_unset({name: value for name, value in defaults.items() if not env.get(name)})
         return original(url, *args, **kwargs)
 
     patches.around("_create_c10d_store", create_store)
@@ -76,7 +76,7 @@ def _without_old_keys(rank: RankContext, store: Any, port: int) -> Any:
     """
     zruns_store = launcher_variables.store
     # This process is such a worker, or the script itself while it has workers.
-    among_workers = rank.spawned or script_children.living_workers()
+    among_workers = rank.is_spawned_worker or script_children.living_workers()
     is_private_store = port == zruns_store.port and zruns_store.is_private  # zrun's own, in a job of one rank
     had_earlier_workers = zruns_store.generation > 0
     if not (among_workers and is_private_store and had_earlier_workers):

@@ -106,7 +106,7 @@ class Preload:
                 continue
             if must_stop():
                 return
-            current = state.before(recorded.module)  # the Import that this process would record now
+            current = state.describe_before_import(recorded.module)  # the Import that this process would record now
             if _ends_preloading(recorded, current, left_out, same_rank=same_rank):
                 return
 
@@ -119,7 +119,7 @@ class Preload:
 
             self._first_repeated = self._first_repeated or recorded
             # An Import's `variables` are the changes to the environment so far. Undo ours, and apply the rank's.
-            env.change({name: initial_env.get(name) for name in current.variables} | recorded.variables)
+            env.set_or_unset({name: initial_env.get(name) for name in current.variables} | recorded.variables)
             self._import(recorded.module, user_modules=recorded.own)
 
     def _import(self, name: str, user_modules: Collection[str] = ()) -> None:

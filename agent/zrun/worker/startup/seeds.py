@@ -74,7 +74,7 @@ class _Seeder:
         """Each generator's module, and what identifies the seed that it got here."""
 
     def seed(self, name: str, module: Any) -> None:
-        if self._rank.child:
+        if self._rank.is_forked_child:
             return  # this is a child process of the rank, and all of those would draw the same numbers
         derived = derive_seeds(self._seed, self._rank.rank, _BEFORE_ANY_STEP)
         if name == "torch":

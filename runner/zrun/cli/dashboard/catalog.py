@@ -70,7 +70,7 @@ class RunCatalog:
         """Return the coordinator's response or, if the run has none, the archive that can answer instead."""
         self._read_command(target)  # adds the run's credentials to `secrets`
         # `target.coordinator` is a standing coordinator, which answers for finished jobs too.
-        if target.coordinator or not target.final():
+        if target.coordinator or not target.has_final_state():
             try:
                 with target.client() as client:
                     path = f"/api/jobs/{target.job}{resource}"
@@ -93,7 +93,7 @@ class RunCatalog:
         journal, so its state is corrected for a run that was interrupted or belongs to Slurm.
         """
         source = self.query(target, "/page", {})
-        page: dict[str, Any] = dict(source.page()) if isinstance(source, ArchivedRun) else source
+        page: dict[str, Any] = dict(source.dashboard_state()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
             if page["now"]["state"] not in FINAL or slurm_record.read(target.folder):
                 status = _status(target)
@@ -118,7 +118,7 @@ class RunCatalog:
             entry.job: _KnownRun(
                 Target(entry.job, entry.name, RunFolder(entry.folder), entry.coordinator), entry.started
             )
-            for entry in registry.known()
+            for entry in registry.list_runs()
         }
         if (selected := self._selected) is not None:
             runs[selected.job] = _KnownRun(selected, runs[selected.job].started if selected.job in runs else None)
@@ -157,7 +157,7 @@ def _summary(target: Target, started: float | None, command: str) -> dict[str, A
 def _journal_version(folder: RunFolder) -> tuple[tuple[int, int], ...]:
     """Return a cache key that changes when the run continues."""
     stats = []
-    for path in (*journal_files(folder), folder.verdict, folder.root / SERIES_FILE):
+    for path in (*journal_files(folder), folder.verdict_file, folder.root / SERIES_FILE):
         with suppress(OSError):
             stats.append(path.stat())
     return tuple((stat.st_mtime_ns, stat.st_size) for stat in stats)

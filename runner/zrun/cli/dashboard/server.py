@@ -48,12 +48,12 @@ def serve(selected: Target | None, port: int, announce: Callable[[str, str], Non
     with tempfile.TemporaryDirectory() as temporary:  # the token is valid only for this process
         # The listener binds the port, without TLS, and creates an admin token. The browser gets a read-only token.
         listener = Listener(HOST, port, Path(temporary, "token"), None, log, plain_http=False)
-    token = tokens.derive(listener.token, tokens.Grant(tokens.Scope.VIEWER))
+    token = tokens.derive_scoped_token(listener.token, tokens.Grant(tokens.Scope.VIEWER))
     query = f"?job={quote(selected.job)}" if selected else ""
 
     async def run() -> None:
         stopping = asyncio.Event()
-        server = listener.server(create_app(catalog, listener.keys, stopping, log))
+        server = listener.create_server(create_app(catalog, listener.keys, stopping, log))
 
         def stop() -> None:
             stopping.set()

@@ -32,12 +32,12 @@ _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The plan for deleting one run. `paths` has each folder after its contents. `spared` says why a path stays."""
+    """The plan for deleting one run. `paths` has each folder after its contents. `kept_path_reasons` says why a path stays."""
 
     folder: RunFolder
     paths: list[Path]
     freed_bytes: int
-    spared: dict[Path, str]
+    kept_path_reasons: dict[Path, str]
 
     def execute(self) -> list[str]:
         """Delete as much as possible, and return the errors.
@@ -65,7 +65,7 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
 
     With `unfinished`, a run that has not finished may be deleted too, as long as it shows no sign of life.
     """
-    if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict.is_file()):
+    if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict_file.is_file()):
         return f"{folder.root} is not a run directory"
     final = read_state(folder) in FINAL
     if is_supervised(folder) or (not final and coordinator_responds(folder)):
@@ -73,7 +73,7 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
 
     # `unfinished` overrides a Slurm job that may still continue the run, but not one for which the run is reserved.
     standing = slurm_queue.look_up(folder)
-    if standing is not None and (standing.is_reserved or (standing.is_held and not unfinished)):
+    if standing is not None and (standing.excludes_other_jobs or (standing.may_continue_run and not unfinished)):
         return f"it is live ({standing.describe()})"
     if slurm_queue.state_of(folder) not in FINAL and not unfinished:
         return "it has not finished"
@@ -109,7 +109,7 @@ def plan_removal(folder: RunFolder) -> Removal:
 
 def _identifying_files(folder: RunFolder) -> tuple[Path, ...]:
     """The files by which commands still find the run and its checkpoints."""
-    return folder.gitignore, folder.job_yaml, folder.verdict, folder.spec_json
+    return folder.gitignore, folder.job_yaml, folder.verdict_file, folder.spec_json
 
 
 def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = frozenset()) -> Iterator[Path]:

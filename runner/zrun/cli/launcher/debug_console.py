@@ -65,7 +65,7 @@ class DebugConsole:
         """When the waiting ranks were last told that a terminal is attached. -inf makes that due at once."""
 
     @property
-    def active(self) -> bool:
+    def holds_terminal(self) -> bool:
         """Whether a rank has the terminal or is about to get it."""
         return self._current is not None or any(prompt.left_at == math.inf for prompt in self._prompts.values())
 

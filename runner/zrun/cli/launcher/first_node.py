@@ -59,15 +59,15 @@ class FirstNodeJob:
     address: str
     token: str
     run_dir: Path
-    submitted: str | None
+    submitted_at: str | None
     """The time of submission. It changes if the first node loses its run directory, and so begins a new journal."""
 
-    def publish(self, *folders: RunFolder) -> None:
+    def publish_coordinator(self, *folders: RunFolder) -> None:
         """Say where the coordinator is, except in the first node's own run directory."""
         for folder in folders:
             if not is_shared(folder):
                 atomic_files.write_bytes(folder.token, self.token.encode())
-                atomic_files.write_json(folder.coordinator, {"address": self.address})
+                atomic_files.write_json(folder.coordinator_address_file, {"address": self.address})
 
     def is_live(self) -> bool:
         with suppress(ZrunError), Client(self.address, self.token) as client:

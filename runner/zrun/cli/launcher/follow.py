@@ -27,7 +27,7 @@ from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.state_lines import StateLines
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.cli.output.verdict import own_status
+from zrun.cli.output.verdict import command_exit_status
 from zrun.client.disk_use import without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
@@ -55,7 +55,7 @@ RESTORE_S: Final = 3.0
 
 @dataclass(slots=True)
 class Viewer:
-    """Follows one job. If `owner` is set, Ctrl-C and SIGTERM act on the job; otherwise they only end the viewer.
+    """Follows one job. If `owns_job` is set, Ctrl-C and SIGTERM act on the job; otherwise they only end the viewer.
 
     `run` starts the supervisor if asked to, and enters the loop in `_follow`. Each turn handles signals and prints the
     ranks' new lines. Less often, it polls the job's status and shows what is new in it. A final state leads to `_end`,
@@ -63,15 +63,15 @@ class Viewer:
     """
 
     target: Target
-    owner: bool
+    owns_job: bool
 
     # What signals do
     preempt_signals: frozenset[int] = frozenset({signal.SIGTERM})
     passed_signals: frozenset[int] = frozenset()
     """Further signals that end the job. If zrun does not save for the script, it gets that signal and not SIGTERM."""
-    task: TaskSignals | None = None
+    srun_task_signals: TaskSignals | None = None
     """Set if the script is a task of srun."""
-    term_stops: bool = False
+    asks_slurm_on_sigterm: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
 
     # Where the job runs, and how it is started and shown
@@ -84,17 +84,17 @@ class Viewer:
     """Starts the supervisor, if needed. Called after the signal handlers are installed."""
     detach: bool = False
     """Return as soon as the coordinator responds."""
-    continued: bool = False
+    has_earlier_attempts: bool = False
     """The job had attempts before this launch: their output and events are not shown again."""
-    ranks: LocalRanks | None = None
+    shown_ranks: LocalRanks | None = None
     """Whose output to show instead of rank 0's."""
-    streams: Passthrough | None = None
+    output_passthrough: Passthrough | None = None
     """Passes the ranks' streams through, in place of their prefixed lines and the progress line."""
     join_watch: JoinWatch | None = None
     """Stops the job if its other nodes will not come."""
-    gives_way: Callable[[], bool] | None = None
+    should_omit_verdict: Callable[[], bool] | None = None
     """Returns whether to omit the verdict, because another run, such as one that replaces this, tells the outcome."""
-    host: RunFolder | None = None
+    host_run_folder: RunFolder | None = None
     """The job that runs the command above this launch. Its viewer prints to the same terminal."""
 
     _supervisor: StartedSupervisor | None = None
@@ -106,7 +106,7 @@ class Viewer:
     _state_lines: StateLines = field(init=False)
 
     def __post_init__(self) -> None:
-        self._display = Display(streams=self.streams, data_on_stdout=self.as_json)
+        self._display = Display(output_passthrough=self.output_passthrough, data_on_stdout=self.as_json)
         self._poller = CoordinatorPoller(self.target, self._display, outside_allocation=self.outside_allocation)
         self._stopper = JobStopper(self.target, self._display, self._poller)
         self._state_lines = StateLines(self._display, self._stopper.is_stop_known)
@@ -115,11 +115,11 @@ class Viewer:
         """Follow the job and return its exit code. Raises ZrunError if its coordinator and supervisor are gone."""
         if self.target.folder is not None:
             self._connect_to_ranks(self.target.folder)
-        if self.continued:
+        if self.has_earlier_attempts:
             self._skip_past(self.target.read_verdict())
 
         handled = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *self.preempt_signals, *self.passed_signals}
-        if self.task is not None:
+        if self.srun_task_signals is not None:
             handled.update(WARNINGS)
         with SignalQueue(handled) as signals:
             try:
@@ -130,7 +130,7 @@ class Viewer:
                 if self.detach and self._may_detach():
                     return self._detach()
                 code = self._follow(signals)
-                if self.owner:
+                if self.owns_job:
                     signals.protect_exit_code(code)
                 return code
             finally:
@@ -138,18 +138,18 @@ class Viewer:
 
     def _connect_to_ranks(self, folder: RunFolder) -> None:
         """Prepare to show the ranks' logs, and the prompt of a rank that enters the debugger."""
-        self._display.lines = RankLines(folder, ranks=self.ranks)
-        if self.continued:
-            self._display.lines.seek_to_end()
+        self._display.rank_lines = RankLines(folder, ranks=self.shown_ranks)
+        if self.has_earlier_attempts:
+            self._display.rank_lines.seek_to_end()
         # The debugger reads this process's stdin, and quits at its end. So a viewer that does not own the job
         # connects to it only from a terminal.
-        if self.owner or os.isatty(0):
+        if self.owns_job or os.isatty(0):
             self._debugger = DebugConsole(folder, sys.stderr if self.as_json else sys.stdout)
 
     def _start_supervisor(self, start: Callable[[], StartedSupervisor]) -> None:
         self._supervisor = start()
-        if self.streams is not None:
-            self.streams.outlive_until(self._supervisor.pid)
+        if self.output_passthrough is not None:
+            self.output_passthrough.outlive_until(self._supervisor.pid)
         wait_for_coordinator(self.target, self._supervisor, self._announce)
         self._state_lines.note_start(time.monotonic())
         self._skip_warnings_of_host()
@@ -161,16 +161,18 @@ class Viewer:
         if not isinstance(self._supervisor, GuestSupervisor):
             address = self._poller.client().address
             login_hint = f"{address} (`zrun dashboard {self.target.job}` logs you in)"
-            parts.append(f"dashboard: {self._poller.client().page if sys.stderr.isatty() else login_hint}")
+            parts.append(
+                f"dashboard: {self._poller.client().dashboard_login_url if sys.stderr.isatty() else login_hint}"
+            )
             parts += tunnel_advice(address)
         self._display.message("; ".join(parts))
 
     def _skip_past(self, past: StatusView) -> None:
         """Note as shown what happened before this command."""
         self._state_lines.skip_past(past, has_new_coordinator=not self.target.coordinator)
-        if self._display.lines is not None:
+        if self._display.rank_lines is not None:
             closed = [incident for incident in past["incidents"] if not incident["open"]]
-            list(self._display.lines.tail_failed_ranks(closed))  # it yields the lines of each incident only once
+            list(self._display.rank_lines.tail_failed_ranks(closed))  # it yields the lines of each incident only once
         self._display.shown_notices.update(map(notice_key, collect_notices(past)))
 
     def _skip_warnings_of_host(self) -> None:
@@ -178,14 +180,14 @@ class Viewer:
 
         The host's command and this launch's ranks often import the same libraries, and so cause the same warnings.
         """
-        if self.host is not None:
+        if self.host_run_folder is not None:
             with suppress(ZrunError):
-                warnings = Target(self.host.job, "", self.host).status()["warnings"]
+                warnings = Target(self.host_run_folder.job, "", self.host_run_folder).status()["warnings"]
                 self._display.shown_notices.update(notice_key(f"warning: {text}") for text in warnings)
 
     def _may_detach(self) -> bool:
         """False if zrun is process 1, because exiting would stop the container and the job."""
-        if (self.owner or self.start is not None) and pid1.parent_is_init():
+        if (self.owns_job or self.start is not None) and pid1.parent_is_init():
             self._display.message("not detaching: zrun is process 1, so exiting would stop the container")
             return False
         return True
@@ -209,14 +211,14 @@ class Viewer:
 
             now = time.monotonic()
             self._display.show_new_lines()
-            if self.streams is not None:
-                self.streams.keep_awake(now)
+            if self.output_passthrough is not None:
+                self.output_passthrough.keep_awake(now)
             if self._debugger is not None:
                 self._debugger.poll(now, self._display.progress.clear)
 
             if now < next_poll_at:
                 continue
-            next_poll_at = now + (POLL_S if self.owner else 4 * POLL_S)
+            next_poll_at = now + (POLL_S if self.owns_job else 4 * POLL_S)
             self._stopper.send_pending()
             status_json = self._poller.poll_status(now, self._supervisor)
             if status_json is None:
@@ -229,10 +231,10 @@ class Viewer:
 
     def _on_status(self, status: StatusView, now: float) -> None:
         self._stopper.update(status)
-        if self.task is not None:
-            self.task.update(status)
+        if self.srun_task_signals is not None:
+            self.srun_task_signals.update(status)
         self._show(status, now)
-        if self.owner:
+        if self.owns_job:
             self._stopper.look_for_stop_file(status, now)
         self._stop_if_nodes_cannot_join(status, now)
 
@@ -241,7 +243,7 @@ class Viewer:
         if watch and (why := watch.reason_to_stop(self._poller.client(), now)):
             self._display.message(f"stopping: {why}")
             # A run with earlier attempts is preempted instead, so that the next command resumes it by itself.
-            self._stopper.pending_request = ("preempt" if self.continued else "stop", {})
+            self._stopper.pending_request = ("preempt" if self.has_earlier_attempts else "stop", {})
             self.join_watch = None
 
     # --- signals
@@ -260,23 +262,27 @@ class Viewer:
         Slurm announces its time limit with one of the WARNINGS, such as SIGUSR1. A script that is a task of srun gets
         that signal, if it has a handler for it.
         """
-        if self.task is not None and number == signal.SIGTERM:
-            self.task.pass_on_term()
-        if self.task is not None and number in WARNINGS and self._stopper.pass_on_warning(number, self.task):
+        if self.srun_task_signals is not None and number == signal.SIGTERM:
+            self.srun_task_signals.pass_on_term()
+        if (
+            self.srun_task_signals is not None
+            and number in WARNINGS
+            and self._stopper.pass_on_warning(number, self.srun_task_signals)
+        ):
             return None
 
         hung_up = number == signal.SIGHUP and number not in self.passed_signals
         if hung_up and not self._may_detach():
             return None
-        if hung_up or (number == signal.SIGINT and not self.owner):
+        if hung_up or (number == signal.SIGINT and not self.owns_job):
             self._display.message(f"detached; the job keeps running: zrun status {self.target.job}")
             return Exit.NOT_FINISHED if hung_up else Exit.INTERRUPTED
         if number == signal.SIGINT:
             return self._stopper.on_interrupt(at_prompt=self._at_prompt())
-        if not self.owner:
+        if not self.owns_job:
             return Exit.INTERRUPTED
 
-        self._stopper.on_signal(number, is_passed=number in self.passed_signals, term_stops=self.term_stops)
+        self._stopper.on_signal(number, is_passed=number in self.passed_signals, term_stops=self.asks_slurm_on_sigterm)
         return None
 
     # --- output
@@ -285,19 +291,19 @@ class Viewer:
         """Print what is new in the status: first the job's state, then notices, failed ranks' output and progress."""
         self._state_lines.show(status, now)
         for text in collect_notices(status):
-            self._display.notice(text)
+            self._display.say_once(text)
         if resume_notice := self._resume_notice.update(status, now):
             self._display.message(resume_notice)
-        if self._display.lines is not None:
-            for line in self._display.lines.tail_failed_ranks(status["incidents"]):
+        if self._display.rank_lines is not None:
+            for line in self._display.rank_lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")
         if self._debugger is not None:
             self._debugger.update(status)
-        if self.streams is None and not self._at_prompt():
+        if self.output_passthrough is None and not self._at_prompt():
             self._display.progress.update(status, now)
 
     def _at_prompt(self) -> bool:
-        return self._debugger is not None and self._debugger.active
+        return self._debugger is not None and self._debugger.holds_terminal
 
     # --- shutdown
 
@@ -312,16 +318,16 @@ class Viewer:
             verdict["hint"] = hint
             verdict_json = verdict_json | {"hint": hint}
 
-        if self.gives_way is None or not self.gives_way():
+        if self.should_omit_verdict is None or not self.should_omit_verdict():
             print_verdict(self.target, verdict, self._display)
             if self.as_json:
                 console.put_json(verdict_json)
 
-        if self.target.folder is not None and self.owner:
+        if self.target.folder is not None and self.owns_job:
             self._end_supervisor(self.target.folder)
 
         code = self._exit_code(verdict)
-        return code if self.streams is None else self.streams.finish(code, signals)
+        return code if self.output_passthrough is None else self.output_passthrough.finish(code, signals)
 
     def _drain_output(self) -> None:
         """Print the ranks' last lines, and give the supervisor time to restore a deleted verdict."""
@@ -335,7 +341,7 @@ class Viewer:
     def _awaits_restored_verdict(self) -> bool:
         """Whether verdict.json is still to be restored. The script may have deleted the run directory at its end."""
         alive = self._supervisor is not None and self._supervisor.poll() is None
-        return alive and self.target.folder is not None and is_missing(self.target.folder.verdict)
+        return alive and self.target.folder is not None and is_missing(self.target.folder.verdict_file)
 
     def _end_supervisor(self, folder: RunFolder) -> None:
         """Send SIGTERM to the supervisor, which stays until the verdict has been read, and wait for its exit."""
@@ -348,9 +354,9 @@ class Viewer:
             self._supervisor.poll()
 
     def _exit_code(self, verdict: StatusView) -> int:
-        if self._stopper.interrupts and verdict["state"] != JobState.SUCCEEDED:
+        if self._stopper.interrupt_count and verdict["state"] != JobState.SUCCEEDED:
             return Exit.INTERRUPTED
-        return own_status(verdict) or final_code(verdict)
+        return command_exit_status(verdict) or final_code(verdict)
 
 
 def release_supervisor(target: Target) -> None:

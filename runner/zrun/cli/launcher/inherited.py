@@ -108,7 +108,7 @@ def _in_a_container(environment: Mapping[str, str], system: Path) -> bool:
 
 def _check_launcher_variables(environment: Mapping[str, str]) -> Iterator[str]:
     """Name the variables of other launchers, such as RANK, that this shell has and that the job will not get."""
-    _, dropped = env.without_launchers(environment)
+    _, dropped = env.without_launcher_variables(environment)
     names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
     if "SLURM_JOB_ID" in environment:  # Slurm sets them in every job, so they are nobody's settings
         names = [name for name in names if not name.startswith("SLURM_")]

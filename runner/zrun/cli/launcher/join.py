@@ -62,7 +62,7 @@ def join(
 
     Raises ZrunError if this node cannot join or loses the first node.
     """
-    if not spec.joins_tasks:  # the tasks of one srun print to one log, in which the first speaks for all
+    if not spec.nodes_are_srun_tasks:  # the tasks of one srun print to one log, in which the first speaks for all
         console.say(f"zrun: waiting for the first node at {rendezvous.host}:{rendezvous.port}")
     job = wait_for_job(spec, rendezvous, runs_dir, ranks.node, observer)
     if job is None:
@@ -72,7 +72,7 @@ def join(
     if rendezvous.node_rank is None and _is_name_in_use(job, ranks.node):
         ranks = replace(ranks, node=f"{ranks.node}-{backend.find_local_address(rendezvous.host)}")
     while True:
-        observer.uses(RunFolder(job.run_dir))
+        observer.on_run_chosen(RunFolder(job.run_dir))
         outcome = _serve(job, spec, rendezvous, ranks, runs_dir, layout)
         if isinstance(outcome, int):
             return outcome
@@ -104,7 +104,7 @@ def _serve(
     private_files.make_folder(node_dir := folder.node(ranks.node))
     lines = RankLines(folder, ranks=ranks)
     lines.seek_to_end()
-    if not spec.joins_tasks:
+    if not spec.nodes_are_srun_tasks:
         console.say(f"zrun: {job.id}: joining as node {ranks.node}")
 
     stop_signals = stop_requests.to_numbers(["INT", *(spec.torchrun.signals if spec.torchrun else ())])
@@ -118,24 +118,29 @@ def _serve(
         folders = (RunFolder(Path(private_folder)), folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
         command.write(spec, folder.root, patience_s)
-        job.publish(*folders)
+        job.publish_coordinator(*folders)
         _note_state(folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
-        if all(known.job != job.id for known in registry.known()):  # the nodes may share a home
+        if all(known.job != job.id for known in registry.list_runs()):  # the nodes may share a home
             registry.register(job.id, spec.name, folder.root)
 
         variables = _agent_variables(private_folder, folder)
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
-        if display.streams is not None:
+        if display.output_passthrough is not None:
             # If this command exits early, the process that prints the output stays until the agent has exited too.
-            display.streams.outlive_until(agent.pid)
+            display.output_passthrough.outlive_until(agent.pid)
 
         task = TaskSignals(ranks.node) if spec.is_task else None
-        joined_agent = JoinedAgent(agent, command, job, folders, find_live_job, stop_signals=stop_signals, task=task)
+        joined_agent = JoinedAgent(
+            agent, command, job, folders, find_live_job, stop_signals=stop_signals, srun_task_signals=task
+        )
         received_signals = joined_agent.follow(display, signals)
 
         job_code = command.read_exit_code()  # None if the agent has not seen the job end
-        lost_output = display.streams is not None and display.streams.finish(Exit.DONE, signals) != Exit.DONE
+        lost_output = (
+            display.output_passthrough is not None
+            and display.output_passthrough.finish(Exit.DONE, signals) != Exit.DONE
+        )
         node_code = Exit.PREEMPTED if job_code is None and signal.SIGTERM in received_signals else job_code
         signals.protect_exit_code(node_code)  # from srun's SIGTERM, which may follow another task's exit
 
@@ -160,7 +165,7 @@ def _serve(
 
 def _report_end(job: FirstNodeJob, spec: JobSpec, job_code: int, *, lost_output: bool) -> int:
     """Announce the job's end, and return its exit code. A success becomes a failure if this node has lost output."""
-    if not spec.joins_tasks:
+    if not spec.nodes_are_srun_tasks:
         console.say(f"zrun: {job.id} ended with exit code {job_code}; the first node has the details")
     if job_code != Exit.DONE:
         return job_code
@@ -204,4 +209,4 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
     status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
     with suppress(OSError):
         if not is_shared(folder):
-            atomic_files.write_json(folder.verdict, status)
+            atomic_files.write_json(folder.verdict_file, status)

@@ -45,7 +45,7 @@ class JoinedAgent:
     """Returns the job that the first node has now, if it answers."""
     stop_signals: frozenset[int] = frozenset()
     """The signals that end the job on all nodes. The agent handles the others."""
-    task: TaskSignals | None = None
+    srun_task_signals: TaskSignals | None = None
     """Set if this node is a task of srun, whose script may handle Slurm's warning of the time limit itself."""
 
     def follow(self, display: Display, signals: SignalQueue) -> set[int]:
@@ -70,10 +70,10 @@ class JoinedAgent:
         return received
 
     def _on_signal(self, number: int, *, again: bool) -> None:
-        if self.task is not None and number == signal.SIGTERM:
-            self.task.pass_on_term()  # a script that has been warned may be waiting for this signal
-        if self.task is not None and number in WARNINGS:
-            _pass_on_warning(self.job, self.task, number)
+        if self.srun_task_signals is not None and number == signal.SIGTERM:
+            self.srun_task_signals.pass_on_term()  # a script that has been warned may be waiting for this signal
+        if self.srun_task_signals is not None and number in WARNINGS:
+            _pass_on_warning(self.job, self.srun_task_signals, number)
         elif number not in self.stop_signals:
             self.process.send_signal(number)
         elif not _request_stop(self.job, number, again=again):
@@ -87,9 +87,9 @@ class JoinedAgent:
 
         # If only the address or the token has changed, rewrite them. The agent reads them for each connection, so it
         # stays alive, and with it the snapshots in this node's memory.
-        if (live_job.id, live_job.submitted) == (self.job.id, self.job.submitted):
+        if (live_job.id, live_job.submitted_at) == (self.job.id, self.job.submitted_at):
             with suppress(OSError):  # the script may have deleted the folders
-                live_job.publish(*self.folders)
+                live_job.publish_coordinator(*self.folders)
                 self.job = live_job
                 console.say(f"zrun: the first node is back, at {live_job.address}")
         if self.job == live_job:

@@ -143,7 +143,7 @@ class Submitter:
         target = Target(folder.job, self.spec.name, folder, self.client.address)
         registry.register(folder.job, self.spec.name, folder.root, coordinator=self.client.address)
         # The viewer is not the job's owner, so a signal ends only the viewer, and sends no command to the job.
-        code = Viewer(target, owner=False, continued=continued).run()
+        code = Viewer(target, owns_job=False, has_earlier_attempts=continued).run()
         return Exit.TIMED_OUT if code == Exit.PREEMPTED and _gave_up_waiting(target.status()) else code
 
     def watch(self) -> int:
@@ -183,7 +183,7 @@ class Submitter:
             return own_run, True
 
         job_file = JobFile(self.parent, self.spec, additions=self.additions)
-        submitted = [run for run in job_file.past_runs() if run.folder.verdict.exists()]
+        submitted = [run for run in job_file.past_runs() if run.folder.verdict_file.exists()]
         last_run = last_of_training(submitted)
         if last_run is not None and not self.fresh and self._wait_until_resumable(last_run.folder):
             if last_run.differences:

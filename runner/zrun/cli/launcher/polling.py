@@ -67,7 +67,7 @@ class CoordinatorPoller:
             self._unreachable_since = now
             self._display.message(self._describe_outage())
         if cause := self._target.crash_loop():
-            self._display.notice(cause)
+            self._display.say_once(cause)
         self._raise_if_gone(now - self._unreachable_since, supervisor)
         return None
 

@@ -55,8 +55,8 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
     for number in FORWARDED_SIGNALS:
         signal.signal(number, forward)
 
-    # The pause doubles with each short-lived agent. With `streak=1`, that applies to the first one too.
-    restarts = RestartTracker(*PAUSE_S, streak=1)
+    # The pause doubles with each short-lived agent. With `exits_since_reset=1`, that applies to the first one too.
+    restarts = RestartTracker(*PAUSE_S, exits_since_reset=1)
     while True:
         began = time.monotonic()
         with subprocess.Popen(argv) as process:
@@ -71,9 +71,9 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
 
         lived_s = time.monotonic() - began
         pause_s = restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
-        if restarts.exhausted:
+        if restarts.is_at_crash_limit:
             console.say(
-                f"  the agent crashed {restarts.crashes} times in a row, last with code {code}; it is not restarted"
+                f"  the agent crashed {restarts.consecutive_crashes} times in a row, last with code {code}; it is not restarted"
             )
             return crash_loop.GAVE_UP
         time.sleep(pause_s)

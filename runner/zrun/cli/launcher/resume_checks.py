@@ -18,11 +18,11 @@ def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, ro
     """Raise UsageError if the run cannot be resumed. `rolls_back` says that the user has given `--step`."""
     state = read_state(folder)
     # Even if the state is final or the coordinator is gone, Slurm may be about to continue the run.
-    if target.final() or not coordinator_responds(folder):
+    if target.has_final_state() or not coordinator_responds(folder):
         check_not_held(target)
     if state == JobState.SUCCEEDED and not rolls_back:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
-    if not target.final() and (is_supervised(folder) or coordinator_responds(folder)):
+    if not target.has_final_state() and (is_supervised(folder) or coordinator_responds(folder)):
         if rolls_back:
             hint = f"stop it first, with `zrun stop {target.job}`"
         else:
@@ -33,10 +33,10 @@ def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, ro
 def check_not_held(target: Target) -> None:
     """Raise UsageError if a Slurm job may still continue the run, which is then *held*.
 
-    Inside an allocation, the narrower test `is_reserved` applies, so that it can take over from a job that is ending.
+    Inside an allocation, the narrower test `excludes_other_jobs` applies, so that it can take over from a job that is ending.
     """
     standing = slurm_queue.look_up(target.folder)
-    if standing is not None and (standing.is_reserved if slurm_job.from_env() else standing.is_held):
+    if standing is not None and (standing.excludes_other_jobs if slurm_job.from_env() else standing.may_continue_run):
         raise UsageError(f"{target.job} is live", target.resume_hint())
 
 

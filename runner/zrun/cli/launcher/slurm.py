@@ -80,7 +80,7 @@ class SlurmFollower:
             standing = slurm_queue.look_up(self.folder)
             if standing is None:
                 raise ZrunError(f"{self.folder.job} was deleted, or continues outside Slurm")
-            if not standing.is_held:
+            if not standing.may_continue_run:
                 code = self._finish(standing)
                 self._wait_for_slurm(standing)
                 return code
@@ -119,11 +119,11 @@ class SlurmFollower:
         """Show the run until its verdict, or until the coordinator vanishes, as when the first node fails."""
         viewer = Viewer(
             self._target,
-            owner=False,
+            owns_job=False,
             outside_allocation=True,
             as_json=self.as_json,
-            continued=self._has_history,
-            gives_way=partial(_announce_if_replaced, self.folder),
+            has_earlier_attempts=self._has_history,
+            should_omit_verdict=partial(_announce_if_replaced, self.folder),
         )
         self._has_history = True
         self._shown_code = None
@@ -145,7 +145,7 @@ class SlurmFollower:
             facts = slurm_queue.QUEUE.describe(standing.record, standing.run_state)
             if facts.get("JobState") not in {"RUNNING", "COMPLETING"}:
                 return
-            self._print_change(replace(standing, facts=facts))
+            self._print_change(replace(standing, scontrol_fields=facts))
             time.sleep(POLL_S)
 
     def _finish(self, standing: Standing) -> int:
@@ -167,7 +167,7 @@ class SlurmFollower:
 
         code = final_code(read_verdict(self.folder))
         if self._shown_code != code:  # it finished before a viewer attached
-            code = Viewer(target, owner=False, as_json=self.as_json, continued=self._has_history).run()
+            code = Viewer(target, owns_job=False, as_json=self.as_json, has_earlier_attempts=self._has_history).run()
         # A preempted run expects a requeue, but its Slurm job is over.
         if standing.state == JobState.PREEMPTED:
             tail = _log_tail(standing) if standing.slurm_state == "FAILED" else ""

@@ -34,7 +34,7 @@ class JobStopper:
     def __init__(self, target: Target, display: Display, poller: CoordinatorPoller) -> None:
         self.pending_request: stop_requests.Request | None = None
         """A command for the coordinator with its options, such as `("stop", {"now": True})`."""
-        self.interrupts: int = 0
+        self.interrupt_count: int = 0
         """How often Ctrl-C has been pressed."""
 
         self._target = target
@@ -57,15 +57,15 @@ class JobStopper:
         Returns an exit code for the third.
         """
         self._requested_by = "Ctrl-C"
-        if at_prompt and not self.interrupts:
-            self.interrupts = 2  # a rank at the debugger's prompt cannot save, so skip the graceful stop
+        if at_prompt and not self.interrupt_count:
+            self.interrupt_count = 2  # a rank at the debugger's prompt cannot save, so skip the graceful stop
         else:
-            self.interrupts += 1
+            self.interrupt_count += 1
 
-        if self.interrupts > 2:
+        if self.interrupt_count > 2:
             self._display.message("exiting; an immediate stop was requested")
             return Exit.INTERRUPTED
-        if self.interrupts == 1:
+        if self.interrupt_count == 1:
             self._request(stop_requests.passing_on(signal.SIGINT), "{}; press Ctrl-C again to stop immediately")
         else:
             self.pending_request = ("stop", {"now": True})
@@ -74,14 +74,14 @@ class JobStopper:
 
     def on_signal(self, number: int, *, is_passed: bool, term_stops: bool) -> None:
         """Handle a signal other than SIGINT, which normally means a preemption."""
-        if not self.interrupts:
+        if not self.interrupt_count:
             self._requested_by = signal.Signals(number).name
 
         # Slurm sends SIGTERM for `scancel` too. With `term_stops`, ask it why, so that a cancelled job is stopped.
         if number == signal.SIGTERM and term_stops and slurm_job.request_for_term() == "stop":
             self._request(("stop", {}), "TERM: {}")
             return
-        if self.interrupts:
+        if self.interrupt_count:
             return  # Ctrl-C has asked for a stop already, which must not become a preemption
 
         # A script that zrun does not save for is ended by SIGTERM, or by this very signal if it `is_passed` on.
@@ -109,7 +109,7 @@ class JobStopper:
         self.send_pending()
 
         action, body = request
-        if not self.interrupts and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
+        if not self.interrupt_count and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
             request = self.pending_request = (action, body | {"killed_in_s": killed_in_s})
             self.send_pending()
 

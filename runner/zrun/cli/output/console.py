@@ -18,18 +18,18 @@ _UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u
 _LONGEST: Final = 280
 
 
-def coloured(stream: TextIO) -> bool:
+def supports_colour(stream: TextIO) -> bool:
     """Whether the stream is a colour terminal and NO_COLOR is unset."""
     return stream.isatty() and not env.get("NO_COLOR") and env.get("TERM") != "dumb"
 
 
 def paint(text: str, style: str, stream: TextIO) -> str:
-    return f"\x1b[{_CODES[style]}m{text}\x1b[0m" if coloured(stream) else text
+    return f"\x1b[{_CODES[style]}m{text}\x1b[0m" if supports_colour(stream) else text
 
 
-def clean(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape control characters in a job's output. Colour codes are kept only if stdout supports them."""
-    keeps_colours = coloured(sys.stdout)
+    keeps_colours = supports_colour(sys.stdout)
     # The pattern has a group, so plain texts and colour codes alternate in `parts`.
     parts = _COLOUR.split(text)
     texts = [_UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), part) for part in parts[::2]]
@@ -40,7 +40,7 @@ def clean(text: str) -> str:
 
 def render_line(line: str) -> str:
     """Return a line as a terminal would finally show it, with only the last update of a progress bar."""
-    return clean(line.rstrip("\r").rpartition("\r")[2])
+    return escape_control_characters(line.rstrip("\r").rpartition("\r")[2])
 
 
 def render_rank_line(rank: object, line: str) -> str:
@@ -51,7 +51,7 @@ def render_rank_line(rank: object, line: str) -> str:
 def one_line(text: str, most: int = _LONGEST) -> str:
     """Collapse whitespace, escape control characters and truncate to `most` characters."""
     # The first cut bounds the work on a huge text. It leaves room for the colours and spaces that are removed.
-    return truncate(clean(" ".join(_COLOUR.sub("", text[: 8 * most]).split())), most)
+    return truncate(escape_control_characters(" ".join(_COLOUR.sub("", text[: 8 * most]).split())), most)
 
 
 def prepare_streams() -> None:

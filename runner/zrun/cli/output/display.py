@@ -26,13 +26,13 @@ def notice_key(text: str) -> str:
 class Display:
     """Prints zrun's messages and the ranks' output, which reaches the terminal in one of two ways.
 
-    Either this class reads `lines` from the ranks' logs, and prints each with its rank as a prefix. Or a separate
-    console process, `streams`, copies the ranks' stdout and stderr to the terminal, once it is `attached` to them.
+    Either this class reads `rank_lines` from the ranks' logs, and prints each with its rank as a prefix. Or a separate
+    console process, `output_passthrough`, copies the ranks' stdout and stderr to the terminal, once it is `attached` to them.
     zrun's messages then go through that process too, so that they keep their place among the ranks' lines.
     """
 
-    lines: RankLines | None = None
-    streams: Passthrough | None = None
+    rank_lines: RankLines | None = None
+    output_passthrough: Passthrough | None = None
     data_on_stdout: bool = False
     """The command prints data of its own, so the ranks' lines go to stderr."""
     progress: Progress = field(default_factory=Progress)
@@ -40,16 +40,16 @@ class Display:
 
     def say(self, text: str, style: str | None = None) -> None:
         self.progress.clear()
-        if self.streams is None:
+        if self.output_passthrough is None:
             console.say(text, style)
         else:
-            self.streams.say(text, style)
+            self.output_passthrough.say(text, style)
 
     def message(self, text: str, style: str | None = None) -> None:
         """Show a line with zrun's prefix."""
         self.say(f"zrun: {text}", style)
 
-    def notice(self, text: str) -> None:
+    def say_once(self, text: str) -> None:
         """Show a message unless it was shown before."""
         if (key := notice_key(text)) not in self.shown_notices:
             self.shown_notices.add(key)
@@ -57,9 +57,9 @@ class Display:
 
     def show_new_lines(self) -> bool:
         """Show the ranks' new lines, and return whether there were any."""
-        if self.lines is None or (self.streams is not None and self.streams.attached):
+        if self.rank_lines is None or (self.output_passthrough is not None and self.output_passthrough.attached):
             return False
-        new = list(self.lines.new())
+        new = list(self.rank_lines.read_new_lines())
         for line in new:
             self.show_line(line)
         return bool(new)
@@ -68,14 +68,14 @@ class Display:
         rank = line.get("rank", "?")
         message = full_text(line)
         if message.startswith(_RANK_WARNING):
-            self.notice(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
+            self.say_once(f"warning: rank {rank}: {message.removeprefix(_RANK_WARNING)}")
             return
 
         text = console.render_rank_line(rank, message)
         # A partial line is an update of a progress bar, such as tqdm's. On a terminal, it is redrawn in place.
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return
-        if self.data_on_stdout or (self.streams is not None and self.streams.attached):
+        if self.data_on_stdout or (self.output_passthrough is not None and self.output_passthrough.attached):
             self.say(text, style)
             return
         self.progress.clear()

@@ -27,7 +27,7 @@ class LocalRanks:
         """Return the global numbers of the selected ranks in an attempt, or none if the node has not started it."""
         if self.node:
             try:
-                first_rank = int(folder.first_rank(self.node, attempt).read_text())
+                first_rank = int(folder.first_rank_file(self.node, attempt).read_text())
             except (OSError, ValueError):
                 return []
             count = self.per_node
@@ -56,7 +56,7 @@ class RankLines:
         self._followers = {}
         self._follow_new_ranks(at_end=True)
 
-    def new(self) -> Iterator[Line]:
+    def read_new_lines(self) -> Iterator[Line]:
         """Yield the selected ranks' new lines, draining each attempt before moving to the next."""
         while True:
             later_attempts = [attempt for attempt in files.attempts(self._folder) if attempt > self._attempt]

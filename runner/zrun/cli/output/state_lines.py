@@ -92,7 +92,11 @@ class StateLines:
         _, last_reason = self._last_handled_stage
         if last_reason.startswith("suspected"):
             return False  # the user was told of a possible hang, and must learn that the job runs again
-        return self._display.streams is not None and status["state"] in _ORDINARY_STATES and status["attempt"] <= 1
+        return (
+            self._display.output_passthrough is not None
+            and status["state"] in _ORDINARY_STATES
+            and status["attempt"] <= 1
+        )
 
     def _show_state(self, status: StatusView, incident: IncidentSummary, now: float) -> None:
         """Print a new state or reason. Each stage of a recovery repeats the cause, which is printed once.

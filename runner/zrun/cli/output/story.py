@@ -48,7 +48,7 @@ class Story:
         self._cause = ""
         self._state = ""
 
-    def tell(self, record: _Record) -> str:
+    def format_record(self, record: _Record) -> str:
         """Return the record's line, or "" if it adds nothing."""
         name = record_name(record)
         try:

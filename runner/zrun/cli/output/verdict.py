@@ -16,7 +16,7 @@ The sections and their main labels are:
 from collections.abc import Callable
 from typing import Final
 
-from zrun.cli.output.console import clean
+from zrun.cli.output.console import escape_control_characters
 from zrun.cli.output.incident_text import describe, format_evidence
 from zrun.cli.output.long_errors import complete_error, wrap_error
 from zrun.cli.output.resume_notice import describe_resume_point
@@ -43,7 +43,7 @@ def format_verdict(
 ) -> list[str]:
     """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
     fatal = _find_fatal_incident(status)
-    if fatal is not None and own_status(status):
+    if fatal is not None and command_exit_status(status):
         return _format_own_exit(status, fatal, run_dir, is_deleted)
 
     reason = status["reason"] or "no reason was given"
@@ -79,7 +79,7 @@ def format_ending(
     return wrapped(f"{status['job']} {status['state']}: ", status["reason"])
 
 
-def own_status(status: JobVerdict) -> int:
+def command_exit_status(status: JobVerdict) -> int:
     """Return the status with which a command has chosen to end, or 0."""
     fatal = _find_fatal_incident(status)
     return (fatal["exit_code"] or 0) if fatal is not None and fatal["class"] == FaultClass.EXIT else 0
@@ -152,14 +152,14 @@ def _format_next(status: JobVerdict, command: str) -> list[str]:
     prefix = f"  {'next':<{LABEL_WIDTH}}"
     hint = status["hint"] or f"zrun resume {status['job']}"
     if command and (spelled := spell_out(hint, command)) != hint:
-        return [prefix + clean(spelled)]  # whole and on one line, so that it can be copied
+        return [prefix + escape_control_characters(spelled)]  # whole and on one line, so that it can be copied
     return wrapped(prefix, hint)
 
 
 def _format_saved(saved: SavedStatus, job: str) -> list[str]:
     """Name a failed job's newest checkpoint, and how to get the weights out of one of zrun's."""
     by_whom = "by the script " if saved["tier"] == "script" else ""
-    lines = [f"  {'saved':<{LABEL_WIDTH}}step {saved['step']}, {by_whom}in {clean(saved['path'])}"]
+    lines = [f"  {'saved':<{LABEL_WIDTH}}step {saved['step']}, {by_whom}in {escape_control_characters(saved['path'])}"]
     if saved["tier"] == "disk":
         lines.append(row("weights", f"zrun ckpt export {job} --model --format torch"))
     return lines

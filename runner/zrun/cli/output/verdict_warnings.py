@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from zrun.cli.output.console import clean, one_line
+from zrun.cli.output.console import escape_control_characters, one_line
 from zrun.cli.output.incident_text import headline
 from zrun.cli.output.verdict_rows import LABEL_WIDTH, row, wrapped
 from zrun.core.batches.bad_samples import batches_among, samples_among
@@ -66,7 +66,9 @@ def _format_bad_loss(status: JobVerdict) -> list[str]:
     course = f"{loss['value']} at step {loss['step']}"
     if loss["lasting"]:
         course += ", and not finite from then on"
-    return [f"  {'bad loss':<{LABEL_WIDTH}}{one_line(course)}{clean(format_way_back(status, loss))}"]
+    return [
+        f"  {'bad loss':<{LABEL_WIDTH}}{one_line(course)}{escape_control_characters(format_way_back(status, loss))}"
+    ]
 
 
 def format_way_back(status: JobVerdict, loss: BadLossStatus) -> str:

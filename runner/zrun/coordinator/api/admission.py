@@ -27,7 +27,7 @@ class Admission:
         self._cluster = cluster
         self._keys = keys
 
-    async def invite(self, valid_s: float) -> str:
+    async def issue_join_token(self, valid_s: float) -> str:
         """Create a token that admits one node, once, within `valid_s` seconds."""
         token = JOIN_PREFIX + secrets.token_urlsafe(24)
         await self._cluster.until_committed(self._cluster.emit(None, JoinAllowed(_digest(token), valid_s)))
@@ -36,7 +36,7 @@ class Admission:
     def accepts_agent_token(self, token: str) -> bool:
         """Return whether a join token or node credential may proceed to the hello, where `admit` checks it."""
         if token.startswith(JOIN_PREFIX):
-            return self._cluster.roster.invited(_digest(token), self._cluster.clock.now())
+            return self._cluster.node_registry.has_unexpired_token(_digest(token), self._cluster.clock.now())
         return token.startswith(NODE_PREFIX) and self._keys.is_signed(token)
 
     async def admit(self, token: str, hello: Hello) -> str:
@@ -45,12 +45,14 @@ class Admission:
         Raises ProtocolError if the token is not valid for this node.
         """
         if token.startswith(JOIN_PREFIX):
-            why = self._cluster.roster.refusal(_digest(token), hello.node, hello.boot, self._cluster.clock.now())
+            why = self._cluster.node_registry.token_refusal_reason(
+                _digest(token), hello.node, hello.boot, self._cluster.clock.now()
+            )
             if why:
                 raise ProtocolError(f"{why}; {HINT}")
             event_number = self._cluster.emit(None, NodeJoined(_digest(token), hello.node, hello.boot))
             await self._cluster.until_committed(event_number)
-            return self._keys.signed(_credential_prefix(hello.node))
+            return self._keys.sign_node_credential(_credential_prefix(hello.node))
 
         if token.startswith(NODE_PREFIX) and not token.startswith(_credential_prefix(hello.node) + "."):
             raise ProtocolError(f"this credential is not for a node called {hello.node!r}; {HINT}")

@@ -5,7 +5,7 @@ agent's frames to the cluster, and the other sends what the cluster has queued o
 when it stops, and the agent connects again.
 
 A node outlives its agents. Each start of an agent has a new `boot` id, which tells a restart from a reconnection. The
-node's `NodeEntry` holds its latest report. Times of contact are taken from `cluster.silence`, a clock that leaves out
+node's `NodeEntry` holds its latest report. Times of contact are taken from `cluster.silence_clock`, a clock that leaves out
 the coordinator's own stalls.
 
 The last section recovers a job's secrets from the agents after the coordinator has restarted.
@@ -74,7 +74,7 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
         await _serve(cluster, socket, link)
 
         # Unless the agent is back already, find out whether it has died.
-        node_entry = cluster.table.nodes.get(link.node)
+        node_entry = cluster.node_table.nodes.get(link.node)
         if node_entry is None or node_entry.boot != link.boot or node_entry.connected or socket.client is None:
             return
         probe = asyncio.create_task(probe_agent(cluster, node_entry, socket.client.host))
@@ -112,7 +112,7 @@ async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) 
     credential = await admission.admit(socket.headers.get("authorization", "").partition(" ")[2].strip(), hello)
     # If the node's previous agent was running jobs, find out what became of them before the new agent reports.
     await recover_for_new_agent(cluster, hello.node, hello.boot)
-    link = join(cluster, hello)
+    link = register_connection(cluster, hello)
     link.workload = workload
     if credential:
         link.send(Welcome(credential))
@@ -127,9 +127,9 @@ async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
 
     # After a reboot or a network outage, the previous agent's connection can still be open and deliver old reports.
     # Rejection is final, so wait until that connection has either expired or proved to be alive.
-    deadline = cluster.silence.now + SILENT_S + LATE_REPORTS_S
+    deadline = cluster.silence_clock.now + SILENT_S + LATE_REPORTS_S
     while _is_name_taken(cluster, hello):
-        if cluster.silence.now >= deadline:
+        if cluster.silence_clock.now >= deadline:
             return f"node {hello.node!r} is already connected: start this agent with another --node NAME"
         await asyncio.sleep(NAME_POLL_S)
     return ""
@@ -137,40 +137,42 @@ async def _check_node_name(cluster: Cluster, hello: Hello) -> str:
 
 def _is_name_taken(cluster: Cluster, hello: Hello) -> bool:
     """Return whether another agent, with a different boot id, is connected under this name and still reporting."""
-    node_entry = cluster.table.nodes.get(hello.node)
-    if node_entry is None or node_entry.boot == hello.boot or hello.node not in cluster.links:
+    node_entry = cluster.node_table.nodes.get(hello.node)
+    if node_entry is None or node_entry.boot == hello.boot or hello.node not in cluster.agent_links:
         return False
-    return node_entry.connected and cluster.silence.now - node_entry.heard < SILENT_S
+    return node_entry.connected and cluster.silence_clock.now - node_entry.reported_at < SILENT_S
 
 
-def join(cluster: Cluster, hello: Hello) -> Link:
+def register_connection(cluster: Cluster, hello: Hello) -> Link:
     """Register a node's connection, closing any previous one."""
-    old_link = cluster.links.get(hello.node)
+    old_link = cluster.agent_links.get(hello.node)
     if old_link is not None:
         old_link.close("the agent reconnected")
-    link = cluster.links[hello.node] = Link(hello.node, hello.boot, cluster.silence.now)
+    link = cluster.agent_links[hello.node] = Link(hello.node, hello.boot, cluster.silence_clock.now)
     link.secrets_held = set(hello.secrets_held)
     # An agent that remembers each attempt's list of peers need not be sent it with every order.
     link.peer_lists = PeerLists() if hello.keeps_peers else None
 
-    node_entry = cluster.table.nodes.get(hello.node)
+    node_entry = cluster.node_table.nodes.get(hello.node)
     if node_entry is None:
-        node_entry = NodeEntry(hello.node, hello.boot, cluster.silence.now, cluster.clock.now(), absent_at=link.opened)
+        node_entry = NodeEntry(
+            hello.node, hello.boot, cluster.silence_clock.now, cluster.clock.now(), absent_at=link.opened_at
+        )
     elif node_entry.boot != hello.boot:
         # The agent has restarted. Journal the progress of the node's jobs before its old report is dropped.
-        # `shares` has, for each node, the names of the jobs that may use it.
-        for name in sorted(cluster.shares.get(node_entry.node, set()) & cluster.live.keys()):
-            cluster.record_progress(cluster.live[name])
-        node_entry = node_entry.reborn(hello.boot, cluster.silence.now, cluster.clock.now())
+        # `jobs_by_node` has, for each node, the names of the jobs that may use it.
+        for name in sorted(cluster.jobs_by_node.get(node_entry.node, set()) & cluster.unfinished_jobs.keys()):
+            cluster.record_progress(cluster.unfinished_jobs[name])
+        node_entry = node_entry.for_restarted_agent(hello.boot, cluster.silence_clock.now, cluster.clock.now())
     else:
         # The same agent has reconnected. Discard its previous report, which may be stale.
-        node_entry.take(None)
+        node_entry.replace_report(None)
 
-    cluster.table.nodes[hello.node] = node_entry
+    cluster.node_table.nodes[hello.node] = node_entry
     node_entry.connected = True
-    node_entry.closed = None
-    node_entry.closed_because = ""
-    node_entry.died = None
+    node_entry.disconnected_at = None
+    node_entry.disconnect_reason = ""
+    node_entry.found_dead_at = None
     cluster.log.info("agent connected", node=hello.node, boot=hello.boot, why="hello")
     return link
 
@@ -202,7 +204,7 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
     finally:
         reader.cancel()
         link.close(why)
-        leave(cluster, link, why)
+        unregister_connection(cluster, link, why)
         await _end(reader)
         await _end(writer)
         await _close(socket, code, why)
@@ -242,11 +244,11 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
     if link.closed_because:
         return  # the connection is closing or has been replaced
 
-    message = link.reader.read(frame)
+    message = link.frame_decoder.read(frame)
     match message:
         case bytes():
             # A short report that has only the heartbeats, and is still packed.
-            cluster.beat(link, message)
+            cluster.handle_beat(link, message)
         case NodeReport():
             if (message.node, message.boot) != (link.node, link.boot):
                 raise ProtocolError(f"a report of {message.node!r} on the connection of {link.node!r}")
@@ -265,7 +267,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
             for data in message.charts:
                 job = cluster.jobs.get(data.job)
                 if job is not None and link.node in job.state.nodes:
-                    job.series.add_reported(cluster.clock.now(), data)
+                    job.chart_series.add_reported(cluster.clock.now(), data)
         case Secrets():
             _take_secrets(cluster, link, message)
         case Examined():
@@ -280,33 +282,33 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
             raise ProtocolError("a second hello")
 
 
-def leave(cluster: Cluster, link: Link, why: str) -> None:
+def unregister_connection(cluster: Cluster, link: Link, why: str) -> None:
     """Unregister a connection. The periodic sweep decides whether the node is lost."""
-    if cluster.links.get(link.node) is not link:
+    if cluster.agent_links.get(link.node) is not link:
         return
-    del cluster.links[link.node]
-    node_entry = cluster.table.nodes.get(link.node)
+    del cluster.agent_links[link.node]
+    node_entry = cluster.node_table.nodes.get(link.node)
     if node_entry is not None:
         node_entry.connected = False
-        node_entry.closed = cluster.silence.now
-        node_entry.closed_because = why
+        node_entry.disconnected_at = cluster.silence_clock.now
+        node_entry.disconnect_reason = why
     cluster.log.info("agent disconnected", node=link.node, boot=link.boot, why=why)
 
 
 def request_stacks(cluster: Cluster, job: str, into: str) -> list[str]:
     """Request stack dumps from the connected nodes of the latest attempt, and return their names."""
-    current = cluster.jobs[job].state.current
+    current = cluster.jobs[job].state.latest_attempt
     if current is None:
         return []
 
-    connected_nodes = [node for node in current.nodes if node in cluster.links]
+    connected_nodes = [node for node in current.nodes if node in cluster.agent_links]
     for node in connected_nodes:
-        cluster.links[node].send(Stacks(job, into))
+        cluster.agent_links[node].send(Stacks(job, into))
     return connected_nodes
 
 
 async def _write(socket: WebSocket, link: Link) -> None:
-    while (frame := await link.frames.get()) is not None:
+    while (frame := await link.outgoing_frames.get()) is not None:
         await socket.send_bytes(frame)
 
 
@@ -343,7 +345,7 @@ async def _close(socket: WebSocket, code: int, why: str) -> None:
 def _ask_for_secrets(cluster: Cluster, link: Link) -> None:
     """Ask the agent for the secrets that it holds and we lack. They are never on disk, so a restart loses them."""
     for name in link.secrets_held:
-        job = cluster.live.get(name)
+        job = cluster.unfinished_jobs.get(name)
         if job is not None and job.missing_secrets:
             link.requested_secrets.add(name)
             link.send(TellSecrets(name))
@@ -365,7 +367,7 @@ def _take_secrets(cluster: Cluster, link: Link, message: Secrets) -> None:
     job.take_secrets(recovered_secrets)
     cluster.log.info("secrets recovered", job=job.id, node=link.node, why="the coordinator restarted")
     # Send the job's configuration again, now with its secrets, to the agents that lack them.
-    for node, other_link in list(cluster.links.items()):
+    for node, other_link in list(cluster.agent_links.items()):
         if message.job not in other_link.secrets_held:
-            other_link.configured.discard(message.job)
+            other_link.configured_jobs.discard(message.job)
             cluster.send_order(node)

@@ -172,7 +172,7 @@ def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
 
         response = RedirectResponse("/", 303) if is_form else Response(status_code=204)
         response.set_cookie(
-            keys.cookie,
+            keys.cookie_name,
             session,
             max_age=SESSION_S,
             path="/",
@@ -185,7 +185,7 @@ def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
     @router.post("/logout", tags=["queries"], status_code=204)
     async def logout() -> Response:
         response = Response(status_code=204)
-        response.delete_cookie(keys.cookie, path="/", httponly=True, samesite="strict")
+        response.delete_cookie(keys.cookie_name, path="/", httponly=True, samesite="strict")
         return response
 
     return router

@@ -18,7 +18,7 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.server.auth import STILL_AUTHORIZED
 from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.core.errors import NotFoundError
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.dashboard import group_rank_exits
 
 MAX_WATCHED_JOBS: Final = 20
@@ -79,12 +79,12 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         from zrun.spec.write import to_yaml
 
         texts = {
-            "command": shlex.join(record.shown_spec.run),
+            "command": shlex.join(record.redacted_spec.run),
             "workdir": record.spec.workdir,
             "run_dir": str(record.folder.root),
-            "job_file": to_yaml(record.shown_spec),
+            "job_file": to_yaml(record.redacted_spec),
         }
-        return cast("JobSettings", {"job": record.id, **encodable(record.redactor.value(texts))})
+        return cast("JobSettings", {"job": record.id, **escape_surrogates(record.redactor.value(texts))})
 
     @router.get("/api/jobs/{job}/ranks")
     async def ranks(
@@ -101,7 +101,7 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     @router.get("/api/jobs/{job}/series")
     async def series(record: JobRecord = requested_job) -> TimeSeries:
         """Return the data of the charts, in columns of equal length. Times are machine time."""
-        return cast("TimeSeries", {"job": record.id, **record.series.to_dict()})
+        return cast("TimeSeries", {"job": record.id, **record.chart_series.to_dict()})
 
     @router.get("/api/jobs/{job}/attempts/{number}")
     async def attempt(

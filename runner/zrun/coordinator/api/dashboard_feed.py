@@ -42,23 +42,27 @@ class DashboardFeed:
     def history_json(self, job: JobRecord) -> tuple[int, str]:
         """Return the number of the job's latest event, and its history as JSON."""
         cached = self._history_cache.get(job.id)
-        # `decided` is the number of the newest event that the job's machine has handled.
-        if cached is None or cached[0] != job.decided:
-            cached = self._history_cache[job.id] = (job.decided, _to_json(job.views.history()))
+        # `last_event_number` is the number of the newest event that the job's machine has handled.
+        if cached is None or cached[0] != job.last_event_number:
+            cached = self._history_cache[job.id] = (job.last_event_number, _to_json(job.views.history()))
         return cached
 
     def now(self, job: JobRecord) -> LiveUpdate:
         """Build the live update: the ranks' progress, the current warnings and the charts' newest point."""
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
-        stragglers = [] if job.state.over else job.watch.stragglers.current
-        # `disorder` is a warning that the script's collective timeout would expire before the watchdog acts.
-        timeout_conflicts = [job.watch.disorder] if job.watch.disorder and not job.state.over else []
+        stragglers = [] if job.state.has_ended else job.watchdog_state.straggler_detector.current
+        # `timeout_conflict_warning` is a warning that the script's collective timeout would expire before the watchdog acts.
+        timeout_conflicts = (
+            [job.watchdog_state.timeout_conflict_warning]
+            if job.watchdog_state.timeout_conflict_warning and not job.state.has_ended
+            else []
+        )
         return {
             **view,
             "stragglers": [straggler.to_dict() for straggler in stragglers],
             "warnings": view["warnings"] + timeout_conflicts,
-            "point": job.series.newest(),
-            "every_s": job.series.every_s,
+            "point": job.chart_series.newest(),
+            "every_s": job.chart_series.every_s,
             "steps_per_s": job.views.steps_per_s,
             "secrets_missing": job.missing_secrets,
         }
@@ -69,7 +73,7 @@ class DashboardFeed:
 
     def nodes(self, job: JobRecord) -> list[JobNode]:
         """Return the job's nodes in rank order, followed by those without ranks."""
-        assigned = job.state.current.nodes if job.state.current is not None else ()
+        assigned = job.state.latest_attempt.nodes if job.state.latest_attempt is not None else ()
         range_by_node = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
         job_nodes: list[JobNode] = []
         for name in [*assigned, *sorted(job.state.nodes.keys() - range_by_node.keys())]:
@@ -79,18 +83,18 @@ class DashboardFeed:
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
         """Gather what the nodes of the latest attempt report."""
-        assigned = job.state.current.nodes if job.state.current is not None else ()
-        table = self._cluster.table.nodes
+        assigned = job.state.latest_attempt.nodes if job.state.latest_attempt is not None else ()
+        table = self._cluster.node_table.nodes
         node_entries = [table[name] for name in assigned if name in table]
         latest_reports = [node_entry.job(job.id) for node_entry in node_entries]
-        # Once the ranks have gone, the latest report has no rows. `last` returns the last one that had any.
-        reports_with_rows = [node_entry.last(job.id) for node_entry in node_entries]
+        # Once the ranks have gone, the latest report has no rows. `last_report_with_rows` returns the last one that had any.
+        reports_with_rows = [node_entry.last_report_with_rows(job.id) for node_entry in node_entries]
         snapshots = [
             (report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest_reports
         ]
 
         return LiveReports(
-            blocks=[self._block(job, name) for name in assigned],
+            node_rows=[self._block(job, name) for name in assigned],
             total_steps=max((report.total_steps for report in reports_with_rows if report), default=0),
             metrics=next(
                 (report.metrics for report in [*latest_reports, *reports_with_rows] if report and report.metrics), {}
@@ -98,45 +102,45 @@ class DashboardFeed:
             warnings=[text for report in latest_reports if report for text in report.warnings],
             left_behind=[text for report in latest_reports if report for text in report.left_behind],
             # A snapshot needs every node's part, so show none while a node is missing from the table.
-            copies=snapshots if len(snapshots) == len(assigned) else (),
+            node_snapshots=snapshots if len(snapshots) == len(assigned) else (),
             missing_mirrors=[report.missing_mirror for report in latest_reports if report],
             mirrored_step=min((report.mirrored_step if report else 0 for report in latest_reports), default=0),
-            saves=job.series.saves.seconds,
+            save_seconds=job.chart_series.save_time.seconds,
             # This looks up on demand where a node's stalled ranks stand.
-            standings=lambda name: self._cluster.table.nodes[name].standings(job.id),
-            standstill=job.views.standstill.latest,
+            collective_positions_of=lambda name: self._cluster.node_table.nodes[name].collective_positions(job.id),
+            standstill=job.views.standstill_watch.latest,
         )
 
     def _block(self, job: JobRecord, name: str) -> NodeRows:
         """Return a node's rows for the latest attempt, or its last known rows if no new ones can be expected."""
-        node_entry = self._cluster.table.nodes.get(name)
+        node_entry = self._cluster.node_table.nodes.get(name)
         attempt = job.state.attempt
         planned = _planned_ranks(job, name)
         if node_entry is None:
-            return NodeRows(name, b"", silent=True, planned=planned)
+            return NodeRows(name, b"", is_unreachable=True, expected_rank_count=planned)
 
         latest = node_entry.job(job.id)
-        report_with_rows = node_entry.last(job.id)
+        report_with_rows = node_entry.last_report_with_rows(job.id)
         rows = latest.rows if latest is not None and latest.attempt == attempt else b""
-        expects_no_new_rows = job.state.over or not node_entry.connected
+        expects_no_new_rows = job.state.has_ended or not node_entry.connected
         if not rows and expects_no_new_rows and report_with_rows is not None and report_with_rows.attempt == attempt:
             rows = report_with_rows.rows
 
         member = job.state.nodes.get(name)
-        is_silent = not job.state.over and (not node_entry.connected or (member is not None and member.silent))
-        since_last_report_s = max(0.0, self._cluster.clock.now() - node_entry.came)
+        is_silent = not job.state.has_ended and (not node_entry.connected or (member is not None and member.silent))
+        since_last_report_s = max(0.0, self._cluster.clock.now() - node_entry.reported_at_machine_time)
         return NodeRows(name, rows, since_last_report_s, is_silent, planned)
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources.
 
-        `faults` counts the recent faults attributed to it, and `closed` says why no attempt may start there.
+        `faults` counts the recent faults attributed to it, and `why_node_unavailable` says why no attempt may start there.
         """
         cluster = self._cluster
         now = self._cluster.clock.now()
-        node_entry = cluster.table.nodes.get(name)
+        node_entry = cluster.node_table.nodes.get(name)
         # The node's history across all jobs, with a strike for each fault.
-        conduct = cluster.roster.conduct.get(name)
+        conduct = cluster.node_registry.conduct.get(name)
         latest = node_entry.job(job.id) if node_entry is not None else None
         vitals = node_entry.vitals if node_entry is not None else Vitals()
         live_node = LiveNode(connected=node_entry.connected) if node_entry is not None else None
@@ -144,9 +148,11 @@ class DashboardFeed:
         return {
             "node": name,
             "state": node_state(job.state.nodes.get(name), live_node),
-            "closed": cluster.closed(node_entry) if node_entry is not None else "",
+            "closed": cluster.why_node_unavailable(node_entry) if node_entry is not None else "",
             "faults": len(conduct.strikes) if conduct is not None else 0,
-            "heard_s": round(max(0.0, now - node_entry.came), 3) if node_entry is not None else None,
+            "heard_s": round(max(0.0, now - node_entry.reported_at_machine_time), 3)
+            if node_entry is not None
+            else None,
             "host": vitals.host,
             "cores": vitals.cores,
             "load1": round(vitals.load1, 2),
@@ -160,7 +166,7 @@ class DashboardFeed:
 
 def _planned_ranks(job: JobRecord, node: str) -> int:
     """Return the node's rank count as reported, else from the job file, else 0."""
-    reported_ranks = job.state.current.ranks.get(node, 0) if job.state.current is not None else 0
+    reported_ranks = job.state.latest_attempt.ranks.get(node, 0) if job.state.latest_attempt is not None else 0
     return reported_ranks or (job.spec.nproc_per_node if isinstance(job.spec.nproc_per_node, int) else 0)
 
 

@@ -42,11 +42,11 @@ class Diagnostics:
         """Ask every connected agent for its diagnostics. Wait until all have answered, or for `within_s`."""
         self._last_number += 1
         number = self._last_number
-        request = PendingRequest(set(self._cluster.links))
+        request = PendingRequest(set(self._cluster.agent_links))
         self._requests[number] = request
 
         try:
-            for link in list(self._cluster.links.values()):
+            for link in list(self._cluster.agent_links.values()):
                 link.send(Examine(number, python, workdir, folder))
             if request.asked:
                 await asyncio.wait_for(request.complete.wait(), within_s)
@@ -99,32 +99,32 @@ def diagnostics_router(cluster: Cluster) -> APIRouter:
     async def check_nodes(body: CheckBody | None = None) -> NodeCheckResult:
         """Test computation, and all-reduce and bandwidth in pairs. Nodes that run a job are skipped as `busy`."""
         body = body or CheckBody()
-        busy = {node for job in cluster.live.values() for node in occupied_nodes(job.state)}
+        busy = {node for job in cluster.unfinished_jobs.values() for node in occupied_nodes(job.state)}
         idle = [
             Member(name, address=report.address, networks=report.networks)
-            for name in sorted(cluster.links.keys() - busy)
-            if (report := cluster.table.nodes[name].report) is not None
+            for name in sorted(cluster.agent_links.keys() - busy)
+            if (report := cluster.node_table.nodes[name].report) is not None
         ]
 
         check = NodeCheck(cluster, idle, CheckSettings(body.timeout_s, python=body.python, workdir=body.workdir))
         # The cluster passes the agents' replies to the checks in this set.
-        cluster.node_checks.requested.add(check)
+        cluster.node_checks.requested_checks.add(check)
         try:
             while (verdict := check.poll()) is None:  # noqa: ASYNC110 - deadlines and disconnects signal nothing
                 await asyncio.sleep(_POLL_S)
         finally:
-            cluster.node_checks.requested.discard(check)
+            cluster.node_checks.requested_checks.discard(check)
 
         return {
-            "passed": verdict.passed,
-            "faulty": verdict.faulty,
-            "links": [list(pair) for pair in verdict.links],
-            "unclear": verdict.unclear,
+            "passed": verdict.passed_nodes,
+            "faulty": verdict.faulty_nodes,
+            "links": [list(pair) for pair in verdict.failed_links],
+            "unclear": verdict.inconclusive_nodes,
             "busy": sorted(busy),
             "bandwidths": [
                 {"nodes": [first, second], "bytes_per_s": rate} for first, second, rate in verdict.bandwidths
             ],
-            "slow": verdict.slow,
+            "slow": verdict.slow_nodes,
         }
 
     return router

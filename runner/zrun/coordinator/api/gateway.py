@@ -6,7 +6,7 @@ to the first of these that applies:
 1. The agents' WebSocket.
 2. The gateway of a nested job, if the request is for one. Each torchrun in a job's shell script is such a *launch*.
 3. The few routes that the launching command needs, such as status and stop (launch_routes.py).
-4. The FastAPI application. The request sets `wanted`, and waits until loading.py has built that and called `mount`.
+4. The FastAPI application. The request sets `api_requested`, and waits until loading.py has built that and called `mount`.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ class LockedOut:
 class Gateway:
     """Serves agents and launches at once, and holds other requests back until the full API has been imported.
 
-    That import is slow, so loading.py makes it in a thread: at the start or, in an embedded coordinator, once `wanted`
+    That import is slow, so loading.py makes it in a thread: at the start or, in an embedded coordinator, once `api_requested`
     is set. `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
     """
 
@@ -68,9 +68,9 @@ class Gateway:
         self.admission = Admission(cluster, keys)
         self.rate_limiter = AuthRateLimiter(cluster.log)
 
-        self.wanted = asyncio.Event()
-        self.mounted = asyncio.Event()
-        self.launches: dict[str, Gateway] = {}
+        self.api_requested = asyncio.Event()
+        self.api_mounted = asyncio.Event()
+        self.launch_gateways: dict[str, Gateway] = {}
         """The gateways of the launches that this process serves for the job's command, by their ids."""
 
         self._api: ASGIApp | None = None
@@ -87,7 +87,7 @@ class Gateway:
     def mount(self, api: ASGIApp) -> None:
         """Serve the remaining routes with `api`."""
         self._api = api
-        self.mounted.set()
+        self.api_mounted.set()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._auth(scope, receive, send)
@@ -96,13 +96,13 @@ class Gateway:
         """Serve a request that has been authenticated."""
         if scope["type"] == "websocket" and scope["path"] == AGENTS_PATH:
             await self._agents(scope, receive, send)
-        elif launch := choose_launch(scope, list(self.launches)):
-            await self.launches[launch].route(scope, receive, send)
+        elif launch := choose_launch(scope, list(self.launch_gateways)):
+            await self.launch_gateways[launch].route(scope, receive, send)
         else:
             await self._launch_routes(scope, receive, send)
 
     async def _pass_to_api(self, scope: Scope, receive: Receive, send: Send) -> None:
-        self.wanted.set()
-        await self.mounted.wait()
+        self.api_requested.set()
+        await self.api_mounted.wait()
         assert self._api is not None
         await self._api(scope, receive, send)

@@ -33,7 +33,7 @@ from zrun.coordinator.server.hidden_secrets import is_for_viewer
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_timestamp
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.job_list import MAX_FILTER_LENGTH, matches
 from zrun.decisions.views.schema import JobDescription
 from zrun.formats.batches.lookup import look_up
@@ -109,7 +109,7 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
         if number > len(record.state.incidents):
             raise NotFoundError(f"{record.id} has no incident {number}", f"`zrun incidents {record.id}` lists them")
 
-        stack_evidence = await asyncio.to_thread(stacks.evidence, record.folder.incident(number))
+        stack_evidence = await asyncio.to_thread(stacks.read_incident_stacks, record.folder.incident(number))
         texts = evidence_texts(record.state.incidents[number - 1])
         # The file also has each rank's state when the incident was opened, which the journal lacks.
         roll_call_file = record.folder.incident(number) / "roll-call.txt"
@@ -163,8 +163,8 @@ def _add_history(router: APIRouter, requested_job: Any) -> None:
 
     @router.get("/{job}/describe")
     async def describe(request: Request, record: JobRecord = requested_job) -> JobDescription:
-        # A viewer, such as the dashboard, gets `shown_spec`, in which credentials are masked.
-        return record.views.describe(record.shown_spec if is_for_viewer(request.scope) else record.spec)
+        # A viewer, such as the dashboard, gets `redacted_spec`, in which credentials are masked.
+        return record.views.describe(record.redacted_spec if is_for_viewer(request.scope) else record.spec)
 
     @router.get("/{job}/batches")
     async def batches(
@@ -203,7 +203,7 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
             ranks=frozenset(int(number) for number in rank.split(",")) if rank else None,
             node=node,
             level=level,
-            oldest=_parse_time(since) or "",
+            earliest_timestamp=_parse_time(since) or "",
             grep=logs.compile_pattern(grep),
             stream=stream,
             longest_match=logs.LONGEST_MATCH,
@@ -230,7 +230,9 @@ def _lines(record: JobRecord, query: logs.LogQuery, line_filter: Filter) -> LogL
     blamed_ranks = {verdict.rank for verdict in verdicts if verdict.rank is not None}
 
     page = logs.query_logs(record.folder, query, line_filter, blamed_ranks)
-    return cast("LogLines", {"job": record.id, **page, "lines": encodable(record.redactor.value(page["lines"]))})
+    return cast(
+        "LogLines", {"job": record.id, **page, "lines": escape_surrogates(record.redactor.value(page["lines"]))}
+    )
 
 
 def _events(record: JobRecord, tail: int, after: int) -> list[dict[str, Any]]:
@@ -241,7 +243,7 @@ def _events(record: JobRecord, tail: int, after: int) -> list[dict[str, Any]]:
         if len(newest_first) >= tail or (isinstance(number, int) and number <= after):
             break
         newest_first.append(line)
-    view: list[dict[str, Any]] = encodable(newest_first[::-1])
+    view: list[dict[str, Any]] = escape_surrogates(newest_first[::-1])
     return view
 
 

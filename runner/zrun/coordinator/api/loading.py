@@ -67,7 +67,7 @@ class ApiLoader:
 
         By then, someone may have changed the installed packages. If the import fails, every such request gets an error.
         """
-        await self._gateway.wanted.wait()
+        await self._gateway.api_requested.wait()
         try:
             await self.mount(routers)
         except Exception as error:  # the job goes on without it

@@ -6,7 +6,7 @@ alerts.
 
 Each function below `Metrics` declares a group of metrics, fills them, and yields them. Collections are copied with
 `list` because the main thread goes on changing them. A `NodeEntry` holds a node's latest report, which arrived at the
-time `came`.
+time `reported_at_machine_time`.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.core.ipc.rows import RowSummary, worst
+from zrun.core.ipc.rows import RowSummary, summarize_worst_values
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.decisions.views.goodput import goodput
@@ -51,8 +51,8 @@ class Metrics(Collector):
         yield from _faults(jobs)
         yield from _stragglers(jobs)
         yield from _time(jobs)
-        yield from _nodes(list(self._cluster.table.nodes.values()), jobs, now)
-        yield from _usage(list(self._cluster.table.nodes.values()), jobs)
+        yield from _nodes(list(self._cluster.node_table.nodes.values()), jobs, now)
+        yield from _usage(list(self._cluster.node_table.nodes.values()), jobs)
         yield from _hardware(self._cluster, now)
 
     def _of_cluster(self, all_jobs: list[JobRecord]) -> Iterator[Metric]:
@@ -62,12 +62,14 @@ class Metrics(Collector):
         for state in JobState:
             jobs.add_metric([state.value], states[state])
         yield jobs
-        yield GaugeMetricFamily("zrun_agents_connected", "Agents with a connection.", value=len(cluster.links))
+        yield GaugeMetricFamily("zrun_agents_connected", "Agents with a connection.", value=len(cluster.agent_links))
         yield CounterMetricFamily(
-            "zrun_events", "Events journaled, across coordinator restarts.", value=cluster.pipeline.events
+            "zrun_events", "Events journaled, across coordinator restarts.", value=cluster.pipeline.event_count
         )
         yield GaugeMetricFamily(
-            "zrun_journal_failing", "1 while the journal cannot be written.", value=1 if cluster.pipeline.trouble else 0
+            "zrun_journal_failing",
+            "1 while the journal cannot be written.",
+            value=1 if cluster.pipeline.journal_error else 0,
         )
 
 
@@ -98,11 +100,11 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
     )
 
     for job in jobs:
-        standstill = job.views.standstill.latest
+        standstill = job.views.standstill_watch.latest
         no_progress.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
-        share = goodput(job.state, now, completed=0, standstill=standstill, saves=job.series.saves.seconds)
+        share = goodput(job.state, now, completed=0, standstill=standstill, saves=job.chart_series.save_time.seconds)
         if share is not None:
             goodput_ratio.add_metric([job.id], share)
         if steps := [checkpoint.step for checkpoint in list(job.state.checkpoints) if checkpoint.tier == "disk"]:
@@ -145,8 +147,8 @@ def _stragglers(jobs: list[JobRecord]) -> Iterator[Metric]:
     waiting_share = _gauge("zrun_job_straggling", "Fraction of time that ranks wait for a straggler.")
     slowdown = _gauge("zrun_straggler_slowdown", "How many times as slow as its peers a straggler is.", "node", "who")
     for job in jobs:
-        stragglers = list(job.watch.stragglers.current) if not job.state.over else []
-        waiting_share.add_metric([job.id], max((straggler.lost for straggler in stragglers), default=0.0))
+        stragglers = list(job.watchdog_state.straggler_detector.current) if not job.state.has_ended else []
+        waiting_share.add_metric([job.id], max((straggler.lost_time_share for straggler in stragglers), default=0.0))
         for straggler in stragglers:
             slowdown.add_metric([job.id, straggler.node, straggler.who], straggler.factor)
     yield from (waiting_share, slowdown)
@@ -161,12 +163,12 @@ def _time(jobs: list[JobRecord]) -> Iterator[Metric]:
     findings = _gauge("zrun_job_findings", "Current findings, such as a wait for data or a slowdown.", "code")
 
     for job in jobs:
-        if (account := job.watch.mean_account(job.state.attempt)) is not None:
+        if (account := job.watchdog_state.mean_account(job.state.attempt)) is not None:
             for part, seconds in account.seconds().items():
-                if part not in account.unseen():
+                if part not in account.unmeasured_waits():
                     spent.add_metric([job.id, part], seconds)
 
-        records = [] if job.state.over else list(job.state.findings.values())
+        records = [] if job.state.has_ended else list(job.state.findings.values())
         current = Counter(
             record.finding.code for record in records if not record.over and record.attempt == job.state.attempt
         )
@@ -183,21 +185,24 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
     age = _gauge("zrun_node_worst_rank_age_seconds", "Time since the most stalled rank made progress.", "node")
     step = _gauge("zrun_node_worst_rank_step_seconds", "Latest step time of the node's slowest rank.", "node")
 
-    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.over}
+    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.has_ended}
     for node_entry in nodes:
-        if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
+        if not node_entry.connected and now - node_entry.reported_at_machine_time > FORGET_AFTER_S:
             continue
         if not node_entry.connected and node_entry.report is not None and WORKLOAD in node_entry.report.labels:
             continue  # pods end with their job, which is no reason for an alert
 
         up.add_metric([node_entry.node], node_entry.connected)
-        heard.add_metric([node_entry.node], max(0.0, now - node_entry.came))
+        heard.add_metric([node_entry.node], max(0.0, now - node_entry.reported_at_machine_time))
         if node_entry.vitals.memory_bytes:
             free.add_metric([node_entry.node], node_entry.vitals.memory_free_bytes)
         for job, worst_rank in _worst(node_entry, attempt_by_live_job).items():
             ranks.add_metric([job, node_entry.node], worst_rank.ranks)
             # The rank's age is as of the report, so the report's own age is added.
-            age.add_metric([job, node_entry.node], worst_rank.age_s + max(0.0, now - node_entry.came))
+            age.add_metric(
+                [job, node_entry.node],
+                worst_rank.max_progress_age_s + max(0.0, now - node_entry.reported_at_machine_time),
+            )
             step.add_metric([job, node_entry.node], worst_rank.step_s)
     yield from (up, heard, free, ranks, age, step)
 
@@ -210,7 +215,7 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
     shm = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
     size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
 
-    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.over}
+    attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.has_ended}
     for node_entry in nodes:
         report = node_entry.report if node_entry.connected else None
         if report is None:
@@ -242,11 +247,11 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
     used = gauge("zrun_node_gpu_memory_used_bytes", "Memory in use on all of the node's GPUs.")
     total = gauge("zrun_node_gpu_memory_bytes", "Memory of all of the node's GPUs.")
 
-    for node_entry in list(cluster.table.nodes.values()):
-        if not node_entry.connected and now - node_entry.came > FORGET_AFTER_S:
+    for node_entry in list(cluster.node_table.nodes.values()):
+        if not node_entry.connected and now - node_entry.reported_at_machine_time > FORGET_AFTER_S:
             continue
-        # `closed` returns the reason for the node's quarantine, or "".
-        quarantined.add_metric([node_entry.node], bool(cluster.roster.closed(node_entry.node, now)))
+        # `quarantine_reason` returns the reason for the node's quarantine, or "".
+        quarantined.add_metric([node_entry.node], bool(cluster.node_registry.quarantine_reason(node_entry.node, now)))
         problem.add_metric([node_entry.node], bool(node_entry.vitals.hardware_problem))
         gpus = node_entry.vitals.gpu_readings if node_entry.connected else ()
         if gpus:
@@ -267,6 +272,6 @@ def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]
     for job, job_report in report.jobs.items():
         if live.get(job) == job_report.attempt:
             with contextlib.suppress(ValueError):  # rows from an incompatible agent
-                if (summary := worst(job_report.rows)) is not None:
+                if (summary := summarize_worst_values(job_report.rows)) is not None:
                     summaries[job] = summary
     return summaries

@@ -1,7 +1,7 @@
 """Routes that list the cluster's nodes, create join tokens, lift quarantines and renew leases.
 
 A node that causes faults collects *strikes*, and may be *quarantined*: no job starts there for a while. The cluster's
-`roster` keeps both as the node's `conduct`.
+`node_registry` keeps both as the node's `conduct`.
 
 An agent normally renews its node's lease by reporting. If the agent stalls, the shim calls the lease route instead.
 """
@@ -33,24 +33,26 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
     @router.get("")
     async def nodes() -> ClusterNodeList:
         """List nodes. `state` is ok, closed (not schedulable; see `reason`) or away (disconnected)."""
-        return {"nodes": [_describe_node(cluster, node_entry) for _, node_entry in sorted(cluster.table.nodes.items())]}
+        return {
+            "nodes": [_describe_node(cluster, node_entry) for _, node_entry in sorted(cluster.node_table.nodes.items())]
+        }
 
     @router.post("/join-token", status_code=201)
     async def join_token(body: JoinBody | None = None) -> JoinToken:
         """Create a one-time token with which an agent can join."""
         valid_s = (body or JoinBody()).valid_s
-        return {"token": await admission.invite(valid_s), "valid_s": valid_s}
+        return {"token": await admission.issue_join_token(valid_s), "valid_s": valid_s}
 
     @router.post("/{node}/clear", status_code=202)
     async def clear(node: str, request: Request) -> ClusterNode:
         """Clear the node's fault count and lift its quarantine."""
-        if node not in cluster.table.nodes:
+        if node not in cluster.node_table.nodes:
             raise NotFoundError(f"no node {node[:80]!r} on this coordinator", "`zrun ls --nodes` lists all nodes")
         who = f"http {request.client.host}" if request.client else "http"
         # The event belongs to no job. Once it is committed, the scheduler must run again to offer the node.
         await cluster.until_committed(cluster.emit(None, NodeCleared(node, who)))
-        cluster.scheduler.touch()
-        return _describe_node(cluster, cluster.table.nodes[node])
+        cluster.scheduler.mark_outdated()
+        return _describe_node(cluster, cluster.node_table.nodes[node])
 
     return router
 
@@ -72,20 +74,20 @@ def lease_router(cluster: Cluster) -> APIRouter:
 def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
     now = cluster.clock.now()
     vitals = node_entry.vitals
-    conduct = cluster.roster.conduct.get(node_entry.node)
+    conduct = cluster.node_registry.conduct.get(node_entry.node)
 
-    reason = cluster.closed(node_entry)
+    reason = cluster.why_node_unavailable(node_entry)
     state = "closed" if reason else "ok"
     if not node_entry.connected:
         state = "away"
-        reason = node_entry.closed_because or "no report since the coordinator started"
+        reason = node_entry.disconnect_reason or "no report since the coordinator started"
 
     return {
         "node": node_entry.node,
         "state": state,
         "reason": reason,
-        # `shares` maps each node to the jobs that may use it.
-        "jobs": sorted(job for job in cluster.shares.get(node_entry.node, ()) if job in cluster.live),
+        # `jobs_by_node` maps each node to the jobs that may use it.
+        "jobs": sorted(job for job in cluster.jobs_by_node.get(node_entry.node, ()) if job in cluster.unfinished_jobs),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),
         "cores": vitals.cores,
@@ -101,15 +103,15 @@ def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
 
     `boot` identifies one start of the agent. The cluster and the job must both still know the node by that start.
     """
-    record = cluster.live.get(job)
-    node_entry = cluster.table.nodes.get(node)
+    record = cluster.unfinished_jobs.get(job)
+    node_entry = cluster.node_table.nodes.get(node)
     # The job forgets a node's last report once it has been told that the node is gone or silent.
-    journaled_report = record.journaled.heard.get(node) if record is not None else None
+    journaled_report = record.event_summary.heard.get(node) if record is not None else None
     if node_entry is None or journaled_report is None or not node_entry.boot == journaled_report.boot == boot:
         return False
 
     # Only the first renewal since the agent's last report is logged.
-    if node_entry.renewed < node_entry.heard:
+    if node_entry.lease_renewed_at < node_entry.reported_at:
         cluster.log.warning("agent stalled", node=node, why="its shim is renewing the lease")
-    node_entry.renewed = cluster.silence.now
+    node_entry.lease_renewed_at = cluster.silence_clock.now
     return True

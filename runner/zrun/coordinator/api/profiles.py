@@ -41,7 +41,7 @@ def profiles_router(cluster: Cluster) -> APIRouter:
         name = f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"
         into = str(record.folder.root / "profiles" / name)
         # The message that asks an agent for stacks also carries requests for profiles.
-        cluster.links[node].send(Stacks(record.id, into, ProfileRequest(name, body.rank, body.steps)))
+        cluster.agent_links[node].send(Stacks(record.id, into, ProfileRequest(name, body.rank, body.steps)))
 
         record.profiles[name] = Profile(name, body.rank, node, "asked")
         if len(record.profiles) > _KEPT:
@@ -54,8 +54,8 @@ def profiles_router(cluster: Cluster) -> APIRouter:
         if name not in record.profiles:
             raise NotFoundError(f"the coordinator knows no profile {name} of {record.id}", "ask for a new one")
         profile = record.profiles[name]
-        if profile.state in PENDING and (record.state.over or profile.node not in cluster.links):
-            why = "the job has ended" if record.state.over else f"{profile.node} is not connected"
+        if profile.state in PENDING and (record.state.has_ended or profile.node not in cluster.agent_links):
+            why = "the job has ended" if record.state.has_ended else f"{profile.node} is not connected"
             profile = msgspec.structs.replace(profile, state="failed", why=why)
         return _status(profile)
 
@@ -69,13 +69,13 @@ def _status(profile: Profile) -> ProfileStatus:
 
 def _node_of(cluster: Cluster, record: JobRecord, rank: int) -> str:
     """Return the connected node that runs the rank. Raises ConflictError."""
-    current = record.state.current
+    current = record.state.latest_attempt
     is_running = current is not None and record.state.stage in TRAINING
-    by_node = cluster.table.rows(record.id, current.number, current.nodes) if current and is_running else None
+    by_node = cluster.node_table.rows(record.id, current.number, current.nodes) if current and is_running else None
     nodes = {row.rank: node for node, rows in (by_node or {}).items() for row in rows}
 
     if nodes and rank not in nodes:
         raise ConflictError(f"{record.id} has no rank {rank}", f"its ranks are 0 to {max(nodes)}")
-    if nodes.get(rank) not in cluster.links:
+    if nodes.get(rank) not in cluster.agent_links:
         raise ConflictError(f"rank {rank} of {record.id} is not running", f"zrun status {record.id}")
     return nodes[rank]

@@ -36,7 +36,7 @@ def newest(folder: RunFolder) -> dict[str, Any] | None:
     return None
 
 
-def evidence(incident: Path) -> dict[str, Any]:
+def read_incident_stacks(incident: Path) -> dict[str, Any]:
     """The stacks of all ranks at the time of the incident."""
     by_rank = read(incident / "stacks")
     return {"stacks": by_rank, "stack_groups": groups(by_rank)}

@@ -13,7 +13,7 @@ EVERY_S: Final = 0.5
 class ChangeFeed:
     """Tracks the version at which each job last changed.
 
-    One counter serves all jobs. `touch` advances it, stamps the job with it and wakes the readers. Each reader
+    One counter serves all jobs. `mark_changed` advances it, stamps the job with it and wakes the readers. Each reader
     remembers the last version that it has sent, so nothing is queued for a slow one.
     """
 
@@ -24,7 +24,7 @@ class ChangeFeed:
         self._over = False
         self._interruptions = 0
 
-    def touch(self, job: str) -> None:
+    def mark_changed(self, job: str) -> None:
         self._version += 1
         self._versions[job] = self._version
         for reader in self._readers:
@@ -40,7 +40,7 @@ class ChangeFeed:
         for reader in self._readers:
             reader.set()
 
-    def interrupt(self) -> None:
+    def end_current_streams(self) -> None:
         """End the present streams, so that their clients connect again."""
         self._interruptions += 1
         for reader in self._readers:

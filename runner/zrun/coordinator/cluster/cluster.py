@@ -38,8 +38,8 @@ from zrun.wire.report import Examined, NodeReport
 class Cluster(ClusterState):
     """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterState`.
 
-    That base class has the data: the `table` of the nodes' latest reports, the `book` of their orders, the `jobs`, of
-    which the unfinished ones are `live`, and `silence`, a clock that leaves out this process's own stalls.
+    That base class has the data: the `node_table` of the nodes' latest reports, the `order_book` of their orders, the `jobs`, of
+    which the unfinished ones are `unfinished_jobs`, and `silence_clock`, a clock that leaves out this process's own stalls.
 
     With `counted`, several jobs share the nodes by their resource requests. Otherwise a single job takes them all.
     """
@@ -59,7 +59,7 @@ class Cluster(ClusterState):
         self.file_writer = file_writer
         self.write_queue = WriteQueue()
         self.scheduler = Scheduler(self, counted=counted)
-        self.wall: Callable[[], float] = time.time
+        self.wall_clock: Callable[[], float] = time.time
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         """Receives each agent's answer to a request for diagnostics. api/diagnostics.py sets it."""
         self.node_checks = NodeChecks(self)
@@ -71,9 +71,9 @@ class Cluster(ClusterState):
         self.pipeline = EventPipeline(self, journal, file_writer, self.write_queue, dispatcher, self.scheduler)
         self.emit = self.pipeline.emit
         self.replay = self.pipeline.replay
-        self.committed = self.pipeline.committed
+        self.handle_commit = self.pipeline.handle_commit
         self.until_committed = self.pipeline.until_committed
-        self.journal_trouble = self.pipeline.journal_trouble
+        self.set_journal_error = self.pipeline.set_journal_error
 
         self._progress = ProgressChecks(self, self._inspect_node, self.emit)
         self.check_progress = self._progress.check
@@ -83,11 +83,13 @@ class Cluster(ClusterState):
 
     def report(self, link: Link, report: NodeReport) -> None:
         """Turn a full report into events, and reply with an order or acknowledgement if one is due."""
-        link.reports += 1
-        node_entry = self.table.take(self.environments.redacted(report), self.silence.now, self.clock.now())
+        link.report_count += 1
+        node_entry = self.node_table.take(
+            self.environments.redacted_report(report), self.silence_clock.now, self.clock.now()
+        )
         if node_entry is None:
             return  # the report is stale, or comes from an earlier start of the agent
-        is_first = link.reports == 1
+        is_first = link.report_count == 1
 
         self._check_health(node_entry, report.at)
         self._reconcile_orders(node_entry, report, is_first=is_first)
@@ -96,22 +98,24 @@ class Cluster(ClusterState):
         self._answer(node_entry, is_first=is_first)
 
     def _check_health(self, node_entry: NodeEntry, at: float) -> None:
-        """Update `unfit`, the node's health problem. `at` is the time on the node's clock, which may be skewed."""
-        problem = eligibility.check_health(node_entry, at, self.wall(), self.silence.now)
-        if problem != node_entry.unfit:
-            node_entry.unfit = problem
-            self.log.info("node checked", node=node_entry.node, why=node_entry.unfit or "healthy again")
-            self.scheduler.touch()
+        """Update `health_problem`, the node's health problem. `at` is the time on the node's clock, which may be skewed."""
+        problem = eligibility.check_health(node_entry, at, self.wall_clock(), self.silence_clock.now)
+        if problem != node_entry.health_problem:
+            node_entry.health_problem = problem
+            self.log.info("node checked", node=node_entry.node, why=node_entry.health_problem or "healthy again")
+            self.scheduler.mark_outdated()
 
     def _reconcile_orders(self, node_entry: NodeEntry, report: NodeReport, *, is_first: bool) -> None:
         """Compare the jobs that the node has with those that it should have."""
         if is_first:
-            for name in report.jobs.keys() - self.live.keys():
+            for name in report.jobs.keys() - self.unfinished_jobs.keys():
                 self._release_again(name, node_entry)
 
-        orders_changed = self.book.on_report(node_entry.node, node_entry.boot, report.order_serial, set(report.jobs))
+        orders_changed = self.order_book.on_report(
+            node_entry.node, node_entry.boot, report.order_serial, set(report.jobs)
+        )
         if orders_changed or is_first:
-            self.scheduler.touch()
+            self.scheduler.mark_outdated()
         self._end_orphans(node_entry)
 
     def _release_again(self, name: str, node_entry: NodeEntry) -> None:
@@ -120,14 +124,14 @@ class Cluster(ClusterState):
             return
         member = self.jobs[name].state.nodes.get(node_entry.node)
         if member is not None and member.order is not None and member.order.release:
-            self.book.give(node_entry.node, node_entry.boot, name, member.order)
+            self.order_book.set_order(node_entry.node, node_entry.boot, name, member.order)
 
     def _end_orphans(self, node_entry: NodeEntry) -> None:
         """Stop the jobs that the node runs although this coordinator does not know them."""
         for job, order in orphans.stop_orders(node_entry, self.jobs):
-            if len(self.book.nodes[node_entry.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
+            if len(self.order_book.nodes[node_entry.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
                 return
-            if self.book.give(node_entry.node, node_entry.boot, job, order):
+            if self.order_book.set_order(node_entry.node, node_entry.boot, job, order):
                 if order.ending is not None:
                     self.log.warning("stopping orphan job", job=job, node=node_entry.node, why=orphans.WHY)
                 self.send_order(node_entry.node)
@@ -136,10 +140,10 @@ class Cluster(ClusterState):
         """Send the agent its order, or an acknowledgement that renews its lease."""
         if is_first:  # an order may have been lost with the previous connection
             self.send_order(node_entry.node)
-        elif self.book.owes_ack(node_entry.node, self.clock.now()):
+        elif self.order_book.owes_ack(node_entry.node, self.clock.now()):
             self.acknowledge(node_entry.node)
 
-    def beat(self, link: Link, packed: bytes) -> None:
+    def handle_beat(self, link: Link, packed: bytes) -> None:
         """Handle a report in which only the heartbeat part changed.
 
         This is the hot path. `check_progress` evaluates the heartbeats when that is due.
@@ -151,16 +155,16 @@ class Cluster(ClusterState):
             packed = pack(beat)
 
         now = self.clock.now()
-        node_entry = self.table.take_beat(link.node, beat.serial, packed, self.silence.now, now)
+        node_entry = self.node_table.take_beat(link.node, beat.serial, packed, self.silence_clock.now, now)
         if node_entry is None:
             return
-        link.reports += 1
+        link.report_count += 1
 
-        if not eligibility.is_clock_synced(node_entry, beat.at, self.wall()):
+        if not eligibility.is_clock_synced(node_entry, beat.at, self.wall_clock()):
             self._check_health(node_entry, beat.at)
         for name in beat.jobs:
             self._progress.heartbeat_sender_by_job[name] = node_entry
-        if self.book.owes_ack(link.node, now):
+        if self.order_book.owes_ack(link.node, now):
             self.acknowledge(link.node)
 
     # --- events
@@ -172,12 +176,12 @@ class Cluster(ClusterState):
     def emit_node_events(self, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies, for every job associated with the node."""
         reported = node_entry.report.jobs if node_entry.report is not None else {}
-        # `shares` has the jobs to which each node is allocated. Its inverse, `job.offers`, has the nodes of a job.
-        for name in sorted(self.shares.get(node_entry.node, set()) | reported.keys()):
+        # `jobs_by_node` has the jobs to which each node is allocated. Its inverse, `job.allocated_nodes`, has the nodes of a job.
+        for name in sorted(self.jobs_by_node.get(node_entry.node, set()) | reported.keys()):
             if name in self.jobs:
                 self.emit_job_events(self.jobs[name], node_entry)
             if name in reported and name in self.jobs:
-                self.changed(name)
+                self.on_job_changed(name)
 
     def emit_job_events(self, job: JobRecord, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies for one job.
@@ -188,38 +192,44 @@ class Cluster(ClusterState):
         if node_entry.report is None:
             return  # known only from the journal; its agent may be gone, or still be running the job
 
-        attempt = job.state.current
-        devices = job.offers.get(node_entry.node)
+        attempt = job.state.latest_attempt
+        devices = job.allocated_nodes.get(node_entry.node)
         assignment = Assignment(0, (), devices)
         if attempt is not None:
             assignment = Assignment(attempt.number, attempt.nodes, devices)
 
         job_report = node_entry.job(job.id)
         is_idle = job_report is None or job_report.doing in DEAD
-        was_revoked = is_idle and node_entry.node not in job.offers
+        was_revoked = is_idle and node_entry.node not in job.allocated_nodes
 
-        # `job.journaled` sums up the events that the job has received, so that none is emitted twice.
-        for event in derive_events(job.id, job.journaled, node_entry, self.table, assignment, self.clock.now()):
+        # `job.event_summary` sums up the events that the job has received, so that none is emitted twice.
+        for event in derive_events(
+            job.id, job.event_summary, node_entry, self.node_table, assignment, self.clock.now()
+        ):
             if isinstance(event, NodeHeard):
                 # A finished job starts nothing, and must still hear of the node to release it.
-                if job.state.over or not was_revoked:
+                if job.state.has_ended or not was_revoked:
                     self.emit(job.id, event)
-            elif not job.state.over:
+            elif not job.state.has_ended:
                 self.emit(job.id, event)
 
     # --- allocation
 
     def schedule(self) -> None:
         """Run the scheduler if it is due, and apply its allocations."""
-        with contextlib.closing(self.scheduler.rounds()) as rounds:
+        with contextlib.closing(self.scheduler.allocation_rounds()) as rounds:
             for allocations in rounds:
                 self._apply_allocations(allocations)
 
     def _apply_allocations(self, allocations: dict[str, JobAllocation]) -> None:
         """Apply all revocations first, so that no job starts on a node that another job still considers its own."""
-        live_jobs = [(self.live[name], allocation) for name, allocation in allocations.items() if name in self.live]
+        live_jobs = [
+            (self.unfinished_jobs[name], allocation)
+            for name, allocation in allocations.items()
+            if name in self.unfinished_jobs
+        ]
         for job, allocation in live_jobs:
-            for node in job.offers.keys() - allocation.nodes.keys():
+            for node in job.allocated_nodes.keys() - allocation.nodes.keys():
                 self.revoke_node(job, node)
         for job, allocation in live_jobs:
             self._offer_nodes(job, allocation)
@@ -228,28 +238,28 @@ class Cluster(ClusterState):
         """Give the job its new nodes. It learns of each from that node's latest report, and may then start."""
         new_nodes = []
         for node, devices in allocation.nodes.items():
-            if node not in job.offers or job.offers[node] != devices:
+            if node not in job.allocated_nodes or job.allocated_nodes[node] != devices:
                 new_nodes.append(node)
-                job.offers[node] = devices
-                self.shares.setdefault(node, set()).add(job.id)
+                job.allocated_nodes[node] = devices
+                self.jobs_by_node.setdefault(node, set()).add(job.id)
 
         # Tell the job if the reason for which it waits for nodes has changed.
-        if allocation.why != job.journaled.waits:
+        if allocation.why != job.event_summary.waits:
             self.emit(job.id, Waits(allocation.why))
         for node in new_nodes:
-            if node in self.table.nodes:
-                self.emit_job_events(job, self.table.nodes[node])
+            if node in self.node_table.nodes:
+                self.emit_job_events(job, self.node_table.nodes[node])
 
     def revoke_node(self, job: JobRecord, node: str) -> None:
         """Revoke the job's allocation of this node."""
-        del job.offers[node]
-        self.shares[node].discard(job.id)
+        del job.allocated_nodes[node]
+        self.jobs_by_node[node].discard(job.id)
         # The job's machine needs to be told only if it still counts on this node.
-        heard = job.journaled.heard.get(node)
+        heard = job.event_summary.heard.get(node)
         if heard is not None:
-            node_entry = self.table.nodes.get(node)
-            # `closed` says why no job at all may start on the node, and is empty if jobs may.
-            why = self.closed(node_entry) if node_entry is not None else ""
+            node_entry = self.node_table.nodes.get(node)
+            # `why_node_unavailable` says why no job at all may start on the node, and is empty if jobs may.
+            why = self.why_node_unavailable(node_entry) if node_entry is not None else ""
             self.emit(job.id, gone_event(node_entry, node, heard.boot, why or "another job needs it"))
 
     def revoke_all_nodes(self, job: JobRecord) -> None:
@@ -257,4 +267,4 @@ class Cluster(ClusterState):
         for node, member in job.state.nodes.items():
             if member.boot and not member.gone:
                 self.emit(job.id, NodeGone(node, member.boot, "not yet reallocated to this job"))
-        job.offers.clear()
+        job.allocated_nodes.clear()

@@ -1,6 +1,6 @@
 """Sends orders, job configs and acknowledgements to connected agents.
 
-An order is the state that a node should reach, and an acknowledgement renews its lease. Both quote the `serial` of the
+An order is the state that a node should reach, and an acknowledgement renews its lease. Both quote the `report_serial` of the
 node's latest report, so neither is sent while that is 0, before the first report.
 
 Secrets are never stored on disk. A restarted coordinator therefore lacks them until an agent has sent them back.
@@ -31,35 +31,35 @@ class Dispatcher:
 
     def acknowledge(self, node: str) -> None:
         """Acknowledge the node's latest report."""
-        link = self._state.links.get(node)
-        node_entry = self._state.table.nodes[node]
-        if link is not None and node_entry.serial:
-            link.send(Ack(node_entry.boot, node_entry.serial))
-        self._state.book.acked(node, self._state.clock.now())
+        link = self._state.agent_links.get(node)
+        node_entry = self._state.node_table.nodes[node]
+        if link is not None and node_entry.report_serial:
+            link.send(Ack(node_entry.boot, node_entry.report_serial))
+        self._state.order_book.note_ack_sent(node, self._state.clock.now())
 
     def send_order(self, node: str) -> None:
         """Send the node's latest order, if the agent process for which it was made is connected."""
-        link = self._state.links.get(node)
-        node_entry = self._state.table.nodes.get(node)
-        if link is None or node_entry is None or not node_entry.serial:
+        link = self._state.agent_links.get(node)
+        node_entry = self._state.node_table.nodes.get(node)
+        if link is None or node_entry is None or not node_entry.report_serial:
             return
 
-        job_ids = set(self._state.book.nodes[node].jobs) if node in self._state.book.nodes else set()
+        job_ids = set(self._state.order_book.nodes[node].jobs) if node in self._state.order_book.nodes else set()
         jobs = [self._state.jobs[job] for job in job_ids if job in self._state.jobs]
         if any(self._secrets_awaited(job, link) for job in jobs):
             return  # the order is sent when the secrets arrive
 
         lease = min((job.spec.restart.lease_s for job in jobs), default=Restart().lease_s)
-        configs = [self._state.environments.config(job) for job in jobs if job.id not in link.configured]
+        configs = [self._state.environments.build_job_config(job) for job in jobs if job.id not in link.configured_jobs]
         # If no agent is about to supply a job's missing secrets, its config goes out without them.
         for job in jobs:
-            if job.missing_secrets and job.id not in link.configured | link.secrets_held:
+            if job.missing_secrets and job.id not in link.configured_jobs | link.secrets_held:
                 why = f"{', '.join(job.missing_secrets)}: passed at submission and never stored on disk"
                 job.log.warning("secrets missing", node=node, why=why)
-        self._state.book.send(link, configs, node_entry.serial, lease, self._state.clock.now())
+        self._state.order_book.send(link, configs, node_entry.report_serial, lease, self._state.clock.now())
 
     def _secrets_awaited(self, job: JobRecord, link: Link) -> bool:
         """Return whether another agent is about to supply secrets that both this agent and the coordinator lack."""
-        if not job.missing_secrets or job.id in link.configured | link.secrets_held:
+        if not job.missing_secrets or job.id in link.configured_jobs | link.secrets_held:
             return False
-        return any(job.id in other.requested_secrets for other in self._state.links.values())
+        return any(job.id in other.requested_secrets for other in self._state.agent_links.values())

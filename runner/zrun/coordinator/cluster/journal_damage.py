@@ -25,9 +25,9 @@ def replay_isolating_damage(cluster: Cluster, journal: Journal) -> None:
     def isolate(row: DamagedRow) -> None:
         cluster.log.error("damaged journal event", because=row.n, job=row.job, why=row.problem)
         if row.job is None:
-            cluster.roster.invitations.clear()  # the event may have used up a join token
+            cluster.node_registry.invitations.clear()  # the event may have used up a join token
         for job in _affected_jobs(cluster, row):
-            cluster.live.pop(job.id, None)
+            cluster.unfinished_jobs.pop(job.id, None)
             cluster.forget(job.id)
             isolated.append((job, row.n))
 
@@ -51,7 +51,7 @@ def _affected_jobs(cluster: Cluster, row: DamagedRow) -> list[JobRecord]:
     if any(tag in row.data for tag in _NODE_EVENTS):
         return []
     # Other events without a job go to all jobs. A job whose saved state is newer does not need the event.
-    return [job for job in cluster.live.values() if job.restored_n < row.n]
+    return [job for job in cluster.unfinished_jobs.values() if job.restored_event_number < row.n]
 
 
 def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
@@ -63,7 +63,7 @@ def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
     )
 
     verdict = job.run_files.read_verdict()
-    if job.run_files.removed or verdict.get("state") in FINAL:
+    if job.run_files.is_folder_deleted or verdict.get("state") in FINAL:
         return
 
     job.log.error("job isolated", why=reason)
@@ -74,5 +74,5 @@ def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
         "reason": reason,
         "exit_code": Exit.FAILED,
     }
-    cluster.file_writer.put(job.folder.root, job.folder.verdict, failed_verdict)
-    job.run_files.remark(n, "job isolated", error=reason)
+    cluster.file_writer.put(job.folder.root, job.folder.verdict_file, failed_verdict)
+    job.run_files.append_remark(n, "job isolated", error=reason)

@@ -56,7 +56,7 @@ class EventPipeline:
     """Holds each event's actions back until the event is durable.
 
     `emit` hands the event to the journal's writer thread, lets the machines decide, and queues their actions in
-    `_pending`. The journal later calls `committed`, which runs them in order. `replay` makes the same decisions for a
+    `_pending`. The journal later calls `handle_commit`, which runs them in order. `replay` makes the same decisions for a
     stored event, but only restores the orders and completes the run files.
     """
 
@@ -76,11 +76,11 @@ class EventPipeline:
         self._journal = journal
         self._file_writer = file_writer
 
-        self.trouble: str | None = None
+        self.journal_error: str | None = None
         """The error while the journal cannot be written."""
         self.committed_n = self.last_n = 0
         """The numbers of the last committed event, and of the last one whether committed or not."""
-        self.events = 0
+        self.event_count = 0
         """The number of events processed, including replayed ones."""
         self.on_decided: Callable[[str | None], None] = lambda _job: None
         """Called after each new event, so that the loop can set its timer to the job's new deadline."""
@@ -98,13 +98,13 @@ class EventPipeline:
         """Journal an event and return its number. The resulting actions run once it is committed."""
         entry = self._journal.append(job, self._state.clock.now(), event)
         self._pending.append((entry, self._decide(entry)))
-        if self.trouble and not self._journal.shared:
+        if self.journal_error and not self._journal.shared:
             # The local journal is failing. Run the actions now, as if the event had been committed.
-            self.committed(entry.n)
+            self.handle_commit(entry.n)
         self.on_decided(job)
         return entry.n
 
-    def committed(self, upto: int) -> None:
+    def handle_commit(self, upto: int) -> None:
         """Run the pending actions of all events up to `upto`, which the journal has committed."""
         while self._pending and self._pending[0][0].n <= upto:
             entry, decisions = self._pending.popleft()
@@ -124,43 +124,43 @@ class EventPipeline:
             self._commit_waiters.append((n, future))
             await future
 
-    def journal_trouble(self, text: str | None) -> None:
+    def set_journal_error(self, text: str | None) -> None:
         """Record that commits started failing with this error, or recovered (None)."""
-        self.trouble = text
+        self.journal_error = text
         what = "the journal cannot be written" if text else "the journal is written again"
         self._state.log.warning(what, why=text or "a commit succeeded")
-        for job in self._state.live.values():
-            job.run_files.remark(self.committed_n, what, error=text)
+        for job in self._state.unfinished_jobs.values():
+            job.run_files.append_remark(self.committed_n, what, error=text)
         if text and self._pending and not self._journal.shared:
             # Release the actions that were waiting for the failed commit.
-            self.committed(self._pending[-1][0].n)
+            self.handle_commit(self._pending[-1][0].n)
 
     def _decide(self, entry: Entry) -> list[tuple[JobRecord, list[Action]]]:
         """Pass the event to each job that it concerns, and return those jobs with their actions.
 
-        A job that was restored from a saved state already reflects the events up to its `restored_n`, and does not get
+        A job that was restored from a saved state already reflects the events up to its `restored_event_number`, and does not get
         them again.
         """
-        self.events += 1
+        self.event_count += 1
         self.last_n = entry.n
 
         if isinstance(entry.event, Submitted):
-            record = self._state.environments.open(entry, self._file_writer, self._state.table, self._state.clock)
+            record = self._state.environments.open(entry, self._file_writer, self._state.node_table, self._state.clock)
             self._state.jobs[record.id] = record
             recipients = [record]
         elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared):
             # The roster keeps the join tokens, and the faults ("strikes") that count towards a node's quarantine.
-            self._state.roster.handle(entry.event, entry.at)
+            self._state.node_registry.handle(entry.event, entry.at)
             recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
         elif entry.job is None:
             # Include finished jobs: a resume must not rely on stale node reports.
-            recipients = [job for job in self._state.jobs.values() if job.restored_n < entry.n]
+            recipients = [job for job in self._state.jobs.values() if job.restored_event_number < entry.n]
         else:
             recipients = [self._state.jobs[entry.job]] if entry.job in self._state.jobs else []
 
         if isinstance(entry.event, Command) and entry.event.what == "resume":
-            for link in self._state.links.values():
-                link.configured.discard(entry.job or "")  # agents have no config for the job, or an outdated one
+            for link in self._state.agent_links.values():
+                link.configured_jobs.discard(entry.job or "")  # agents have no config for the job, or an outdated one
 
         decisions = []
         for job in recipients:
@@ -169,13 +169,17 @@ class EventPipeline:
             decisions.append((job, actions))
             affects_allocation = isinstance(entry.event, Submitted | NodeHeard | NodeGone | NodeSilent)
             if affects_allocation or previous_stage is not job.state.stage:
-                self._scheduler.touch()
+                self._scheduler.mark_outdated()
             self._state.update_live(job)
         return decisions
 
     def _jobs_excluding(self, node: str, n: int) -> list[JobRecord]:
         """Return the live jobs that have excluded this node, and whose saved state precedes event `n`."""
-        jobs = (job for job in self._state.live.values() if job.restored_n < n and node in job.state.nodes)
+        jobs = (
+            job
+            for job in self._state.unfinished_jobs.values()
+            if job.restored_event_number < n and node in job.state.nodes
+        )
         return [job for job in jobs if job.state.nodes[node].excluded]
 
     def _run_actions(self, job: JobRecord, entry: Entry, actions: list[Action], *, live: bool) -> None:
@@ -187,8 +191,8 @@ class EventPipeline:
                 case StrikeNode() if live:
                     self.emit(None, NodeStruck(action.node, action.why, action.hardware))
                 case SendDesiredState():
-                    # `give` stores the node's order, during a replay too, and returns whether it has changed.
-                    if self._state.book.give(action.node, action.boot, job.id, action.order) and live:
+                    # `set_order` stores the node's order, during a replay too, and returns whether it has changed.
+                    if self._state.order_book.set_order(action.node, action.boot, job.id, action.order) and live:
                         self._dispatcher.send_order(action.node)
                 case RecordNodeFault() if live:
                     self.emit(None, NodeStruck(action.node, f"it could not start {job.id}"))
@@ -199,26 +203,26 @@ class EventPipeline:
                 case _:
                     pass  # the other actions only affect run files
 
-        if entry.job is None and job.state.over and not actions:
+        if entry.job is None and job.state.has_ended and not actions:
             return  # an event for all jobs has left this finished one unchanged
-        if job.run_files.removed and not live:
+        if job.run_files.is_folder_deleted and not live:
             return  # a replay must not write to a deleted run directory
         if live:
             self._write_queue.put(job, entry, actions)
-            self._state.changed(job.id)
+            self._state.on_job_changed(job.id)
         else:
             self._write_queue.write(job, entry, actions, live=False)
 
     def _roll_call(self, job: JobRecord, attempt: int) -> str:
         """Format each rank's last reported state, one line per rank."""
-        current = job.state.current
+        current = job.state.latest_attempt
         nodes = current.nodes if current is not None and current.number == attempt else ()
-        node_entries = [self._state.table.nodes[node] for node in nodes if node in self._state.table.nodes]
+        node_entries = [self._state.node_table.nodes[node] for node in nodes if node in self._state.node_table.nodes]
 
         line_by_rank = {}
         for node_entry in node_entries:
             phases = node_entry.phase_names(job.id)
-            collective_positions = node_entry.standings(job.id)
+            collective_positions = node_entry.collective_positions(job.id)
             for row in node_entry.last_rows(job.id, attempt):
                 text = describe_rank(row, phases.get(row.rank, ""), collective_positions.get(row.rank, ()))
                 line_by_rank[row.rank] = f"{text}, node {node_entry.node}\n"

@@ -1,9 +1,9 @@
 """Journals the jobs' progress from their heartbeats, once per job rather than once per report.
 
 A job's completed step follows from the *rows* of all its nodes, one for each rank's heartbeat. Scanning them at every
-node's report would be too slow for a large job. So `Cluster.beat` only notes the sender, and `check` looks later.
+node's report would be too slow for a large job. So `Cluster.handle_beat` only notes the sender, and `check` looks later.
 
-`job.journaled` sums up the events that the job's state machine has received, so that none is emitted twice.
+`job.event_summary` sums up the events that the job's state machine has received, so that none is emitted twice.
 """
 
 from collections.abc import Callable
@@ -44,24 +44,24 @@ class ProgressChecks:
                     self._inspect_node(node_entry)
                 elif name in self._cluster.jobs:
                     # There is nothing to journal, but the dashboard's streams should show the new heartbeats.
-                    self._cluster.changed(name)
+                    self._cluster.on_job_changed(name)
 
     def _has_current_report(self, node_entry: NodeEntry) -> bool:
         # The serial is 0 if the node has reconnected but not reported yet. It would then wrongly look idle.
         # And if its agent has restarted since the heartbeat, the table has a new entry for it.
-        return bool(node_entry.serial) and self._cluster.table.nodes.get(node_entry.node) is node_entry
+        return bool(node_entry.report_serial) and self._cluster.node_table.nodes.get(node_entry.node) is node_entry
 
     def _node_to_inspect(self, name: str, sender: NodeEntry) -> NodeEntry | None:
         """Return the node whose report may give job `name` a new event, or None if there is no need to look."""
-        job = self._cluster.live.get(name)
-        if job is None or job.state.current is None:
+        job = self._cluster.unfinished_jobs.get(name)
+        if job is None or job.state.latest_attempt is None:
             return None
-        attempt = job.state.current
-        journaled = job.journaled
+        attempt = job.state.latest_attempt
+        journaled = job.event_summary
         now = self._cluster.clock.now()
 
         if (failed_node := _node_with_unexplained_failure(job, attempt.number)) is not None:
-            return self._cluster.table.nodes.get(failed_node)
+            return self._cluster.node_table.nodes.get(failed_node)
 
         awaits_first_step = journaled.started != attempt.number
         is_progress_old = now - journaled.verified_at >= VERIFY_EVERY_S
@@ -72,16 +72,16 @@ class ProgressChecks:
 
     def record(self, job: JobRecord) -> None:
         """Journal the current progress before a node's rows are lost; it is otherwise journaled only periodically."""
-        attempt = job.state.current
+        attempt = job.state.latest_attempt
         now = self._cluster.clock.now()
         # An attempt is `down` once its processes are gone.
-        if attempt is None or attempt.down or not job.journaled.may_scan_rows(len(attempt.nodes), now):
+        if attempt is None or attempt.down or not job.event_summary.may_scan_rows(len(attempt.nodes), now):
             return
 
-        job.journaled.looked_at = now
-        step = self._cluster.table.completed(job.id, attempt.number, attempt.nodes)
+        job.event_summary.looked_at = now
+        step = self._cluster.node_table.completed_step(job.id, attempt.number, attempt.nodes)
         # `verified` is the attempt and step of the newest journaled progress.
-        if step and job.journaled.verified < (attempt.number, step):
+        if step and job.event_summary.verified < (attempt.number, step):
             self._emit(job.id, ProgressVerified(attempt.number, step))
 
 
@@ -90,7 +90,7 @@ def _node_with_unexplained_failure(job: JobRecord, attempt_number: int) -> str |
 
     A failure may be explained by a *roll call*, which compares the collectives that the ranks have reached.
     """
-    journaled = job.journaled
+    journaled = job.event_summary
     is_explained = journaled.rolled == attempt_number
     if is_explained:
         return None

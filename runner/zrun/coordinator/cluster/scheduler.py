@@ -32,7 +32,7 @@ MAX_ROUNDS: Final = 10
 
 
 class Scheduler:
-    """Recomputes the allocation in `rounds`, once `touch` has marked it as outdated.
+    """Recomputes the allocation in `allocation_rounds`, once `mark_outdated` has marked it as outdated.
 
     `counted` means that several jobs share the nodes, so the GPUs and memory that each takes must be counted. Otherwise
     the coordinator is *embedded* in a single job, which takes whole nodes.
@@ -40,15 +40,15 @@ class Scheduler:
 
     def __init__(self, cluster: ClusterState, *, counted: bool) -> None:
         self._cluster = cluster
-        self.counted = counted
+        self.is_multi_job = counted
         self._due = self._running = False
         self._rest_until = 0.0
 
-    def touch(self) -> None:
+    def mark_outdated(self) -> None:
         """Mark the allocation as outdated."""
         self._due = True
 
-    def rounds(self) -> Generator[dict[str, JobAllocation], None, None]:
+    def allocation_rounds(self) -> Generator[dict[str, JobAllocation], None, None]:
         """Yield allocations by job until nothing changes.
 
         Apply each before requesting the next: doing so may free other nodes and trigger another round.
@@ -64,14 +64,16 @@ class Scheduler:
                     break
                 self._due = False
                 # Restarting jobs go first: their nodes hold their caches and snapshots.
-                jobs = sorted(self._cluster.live.values(), key=lambda job: job.state.stage is not Stage.RETRYING)
+                jobs = sorted(
+                    self._cluster.unfinished_jobs.values(), key=lambda job: job.state.stage is not Stage.RETRYING
+                )
                 claims = [self._claim(job) for job in jobs]
                 if any(_needs_allocation(claim) for claim in claims):
                     yield allocate(self._capacities(), [*self._finished_claims(), *claims])
         finally:
             self._running = False
             now = time.monotonic()
-            is_large = len(self._cluster.table.nodes) > LARGE_CLUSTER_NODES
+            is_large = len(self._cluster.node_table.nodes) > LARGE_CLUSTER_NODES
             self._rest_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
     def _claim(self, job: JobRecord) -> ResourceRequest:
@@ -82,22 +84,22 @@ class Scheduler:
 
         return ResourceRequest(
             job=job.id,
-            need=spec.resources if self.counted else WHOLE_NODE,
+            need=spec.resources if self.is_multi_job else WHOLE_NODE,
             # The job's checkpoint or its data stream may dictate how many nodes the next attempt needs.
-            least=required_nodes(state) or spec.nodes_min,
-            most=max(spec.nodes_min, spec.nodes_max),
-            hungry=state.stage in NEEDS_NODES,  # it is waiting for nodes
-            settled=nodes_in_use,  # it keeps these, because it may have processes there
-            offered=job.offers,  # the nodes allocated to it so far
+            min_nodes=required_nodes(state) or spec.nodes_min,
+            max_nodes=max(spec.nodes_min, spec.nodes_max),
+            is_waiting_for_nodes=state.stage in NEEDS_NODES,  # it is waiting for nodes
+            nodes_in_use=nodes_in_use,  # it keeps these, because it may have processes there
+            offered_nodes=job.allocated_nodes,  # the nodes allocated to it so far
             spares=max(spec.placement.spares, replacements_wanted(state)),
-            unwanted=lambda node: self._unwanted(job, node),
+            exclusion_reason=lambda node: self._unwanted(job, node),
             # These nodes have a process that cannot be killed, and must be replaced.
-            spoiled=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
+            nodes_to_replace=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
         )
 
     def _unwanted(self, job: JobRecord, node: str) -> str:
         """Return why this job cannot use the node, or an empty string."""
-        node_entry = self._cluster.table.nodes[node]
+        node_entry = self._cluster.node_table.nodes[node]
         member = job.state.nodes.get(node)
         # The job's complaints about a node hold only until its agent restarts, which changes `boot`.
         if member is not None and member.unfit and member.boot == node_entry.boot:
@@ -107,8 +109,10 @@ class Scheduler:
 
         # An embedded job has no other nodes to wait for, so it may start even on a node that is in quarantine. But
         # while it runs, it must not add such a node.
-        is_running_embedded = not self.counted and job.state.stage not in NEEDS_NODES
-        if is_running_embedded and (quarantine_reason := self._cluster.roster.closed(node, self._cluster.clock.now())):
+        is_running_embedded = not self.is_multi_job and job.state.stage not in NEEDS_NODES
+        if is_running_embedded and (
+            quarantine_reason := self._cluster.node_registry.quarantine_reason(node, self._cluster.clock.now())
+        ):
             return quarantine_reason
         return check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
 
@@ -116,44 +120,52 @@ class Scheduler:
         """Return claims for finished jobs that still have processes on some node."""
         cluster = self._cluster
         nodes_by_job: dict[str, dict[str, Devices]] = {}
-        for name, node_entry in cluster.table.nodes.items():
+        for name, node_entry in cluster.node_table.nodes.items():
             if node_entry.report is None:
                 continue
             for job, job_report in node_entry.report.jobs.items():
-                is_finished = job not in cluster.live and job in cluster.jobs
+                is_finished = job not in cluster.unfinished_jobs and job in cluster.jobs
                 if is_finished and job_report.doing not in DEAD:
-                    nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].offers.get(name)
+                    nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].allocated_nodes.get(name)
 
         # Such a claim asks for 0 to 0 nodes. It only keeps other jobs off the resources that are still in use.
         return [
-            ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, hungry=False, settled=nodes)
+            ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, is_waiting_for_nodes=False, nodes_in_use=nodes)
             for job, nodes in nodes_by_job.items()
         ]
 
     def _capacities(self) -> list[NodeCapacity]:
         return [
             self._capacity(node_entry)
-            for node_entry in self._cluster.table.nodes.values()
+            for node_entry in self._cluster.node_table.nodes.values()
             if self._is_present(node_entry)
         ]
 
     def _is_present(self, node_entry: NodeEntry) -> bool:
         """Return whether the node is connected or expected back."""
-        disconnected_at = node_entry.closed
-        away_s = 0.0 if disconnected_at is None else self._cluster.silence.now - disconnected_at
+        disconnected_at = node_entry.disconnected_at
+        away_s = 0.0 if disconnected_at is None else self._cluster.silence_clock.now - disconnected_at
         if node_entry.report is None:  # the coordinator has restarted, after which agents take longer to reconnect
             return away_s < RECONNECT_S
         return away_s < RETURN_S
 
     def _capacity(self, node_entry: NodeEntry) -> NodeCapacity:
-        """Describe what the node offers. A capacity's `closed` says why no job may start there, or is empty."""
+        """Describe what the node offers. A capacity's `unavailable_reason` says why no job may start there, or is empty."""
         if node_entry.report is None:
-            return NodeCapacity(node_entry.node, closed="no report since the coordinator started", returning=True)
-        if not self.counted:
-            return NodeCapacity(node_entry.node, closed=absence_reason(node_entry, self._cluster.silence.now))
+            return NodeCapacity(
+                node_entry.node, unavailable_reason="no report since the coordinator started", is_expected_back=True
+            )
+        if not self.is_multi_job:
+            return NodeCapacity(
+                node_entry.node, unavailable_reason=absence_reason(node_entry, self._cluster.silence_clock.now)
+            )
         vitals = node_entry.vitals
         return NodeCapacity(
-            node_entry.node, vitals.gpus, vitals.memory_bytes, vitals.shm_bytes, self._cluster.closed(node_entry)
+            node_entry.node,
+            vitals.gpus,
+            vitals.memory_bytes,
+            vitals.shm_bytes,
+            self._cluster.why_node_unavailable(node_entry),
         )
 
 
@@ -163,12 +175,16 @@ def _needs_allocation(claim: ResourceRequest) -> bool:
     A job occupies an unallocated node when a lost node comes back and reports its old attempt. The node must then be
     allocated again, or the job would never learn that those workers are gone.
     """
-    wanted = claim.most + claim.spares + len(claim.spoiled)
-    return claim.hungry or len(claim.settled) < wanted or not claim.settled.keys() <= claim.offered.keys()
+    wanted = claim.max_nodes + claim.spares + len(claim.nodes_to_replace)
+    return (
+        claim.is_waiting_for_nodes
+        or len(claim.nodes_in_use) < wanted
+        or not claim.nodes_in_use.keys() <= claim.offered_nodes.keys()
+    )
 
 
 def gone_event(node_entry: NodeEntry | None, node: str, boot: str, why: str) -> NodeGone:
     """Build the event for a node that a job may no longer use."""
-    if node_entry is not None and node_entry.closed is not None:
-        why = node_entry.closed_because or "its connection ended"
+    if node_entry is not None and node_entry.disconnected_at is not None:
+        why = node_entry.disconnect_reason or "its connection ended"
     return NodeGone(node, boot, why)

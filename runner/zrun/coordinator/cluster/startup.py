@@ -19,18 +19,20 @@ def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
     # Recreate the journal entry of the job's submission, from which `environments.open` builds its record.
     number, at, wall = saved_state.opened
     entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
-    job = cluster.environments.open(entry, cluster.file_writer, cluster.table, cluster.clock, saved_state)
-    job.restored_n = job.decided = n  # `decided` is the newest event that the job's machine has handled
+    job = cluster.environments.open(entry, cluster.file_writer, cluster.node_table, cluster.clock, saved_state)
+    job.restored_event_number = job.last_event_number = (
+        n  # `last_event_number` is the newest event that the job's machine has handled
+    )
     cluster.jobs[job.id] = job
     cluster.update_live(job)
 
 
 def finish_replay(cluster: Cluster, last_n: int) -> None:
-    """Finish the replay: sort jobs by submission and rebuild the `book` of the nodes' orders."""
+    """Finish the replay: sort jobs by submission and rebuild the `order_book` of the nodes' orders."""
     cluster.pipeline.committed_n = cluster.pipeline.last_n = last_n
-    cluster.jobs = dict(sorted(cluster.jobs.items(), key=lambda pair: pair[1].opened))
-    cluster.live = {name: job for name, job in cluster.jobs.items() if name in cluster.live}
-    cluster.book.rebuild(
+    cluster.jobs = dict(sorted(cluster.jobs.items(), key=lambda pair: pair[1].submission_stamp))
+    cluster.unfinished_jobs = {name: job for name, job in cluster.jobs.items() if name in cluster.unfinished_jobs}
+    cluster.order_book.rebuild(
         (member.name, member.order_boot, job.id, member.order)
         for job in cluster.jobs.values()
         for member in job.state.nodes.values()
@@ -43,16 +45,16 @@ def begin(cluster: Cluster) -> None:
         _restore_allocation(cluster, job)
         _expect_nodes(cluster, job)
         job.views.restore_from_verdict(job.run_files.read_verdict())
-        if not (job.state.over and job.run_files.removed):
+        if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
     cluster.emit(None, CoordinatorStarted(CURRENT_POLICY))
 
 
 def _restore_allocation(cluster: Cluster, job: JobRecord) -> None:
-    """Give the job back the nodes that it occupies. `offers` has a job's nodes, and `shares` a node's jobs."""
-    job.offers = occupied_nodes(job.state) if job.id in cluster.live else {}
-    for name in job.offers:
-        cluster.shares.setdefault(name, set()).add(job.id)
+    """Give the job back the nodes that it occupies. `allocated_nodes` has a job's nodes, and `jobs_by_node` a node's jobs."""
+    job.allocated_nodes = occupied_nodes(job.state) if job.id in cluster.unfinished_jobs else {}
+    for name in job.allocated_nodes:
+        cluster.jobs_by_node.setdefault(name, set()).add(job.id)
 
 
 def _expect_nodes(cluster: Cluster, job: JobRecord) -> None:
@@ -60,9 +62,11 @@ def _expect_nodes(cluster: Cluster, job: JobRecord) -> None:
     for name, member in job.state.nodes.items():
         # The job has heard from this node's agent, whose start `boot` identifies, and has not lost the node since.
         if member.boot and not member.gone:
-            node_entry = NodeEntry(name, member.boot, heard=cluster.silence.now, came=cluster.clock.now())
+            node_entry = NodeEntry(
+                name, member.boot, reported_at=cluster.silence_clock.now, reported_at_machine_time=cluster.clock.now()
+            )
             node_entry.connected = False
-            node_entry.closed = cluster.silence.now
-            cluster.table.nodes[name] = node_entry
-        if job.state.over:
-            cluster.book.withdraw(name, job.id)  # a node that still has the job will report it
+            node_entry.disconnected_at = cluster.silence_clock.now
+            cluster.node_table.nodes[name] = node_entry
+        if job.state.has_ended:
+            cluster.order_book.withdraw(name, job.id)  # a node that still has the job will report it

@@ -18,27 +18,27 @@ from zrun.decisions.views.schema import JobStatus
 class ClusterState:
     """The part of `Cluster` for code that only reads. Such code must not modify the objects that it holds.
 
-    Four members describe the nodes. `table` has what each has reported, and `book` what each has been ordered. `links`
-    are the open connections. `roster` has the journaled join tokens, faults and quarantines.
+    Four members describe the nodes. `node_table` has what each has reported, and `order_book` what each has been ordered. `agent_links`
+    are the open connections. `node_registry` has the journaled join tokens, faults and quarantines.
     """
 
     def __init__(
         self, clock: MachineClock, silence: SilenceClock, log: FilteringBoundLogger, peer_keys: PeerKeys | None
     ) -> None:
         self.clock = clock
-        self.silence = silence
+        self.silence_clock = silence
         self.log = log
         self.environments = EnvironmentStore(log)
         self.jobs: dict[str, JobRecord] = {}
-        self.live: dict[str, JobRecord] = {}
+        self.unfinished_jobs: dict[str, JobRecord] = {}
         """Jobs that have not finished."""
-        self.shares: dict[str, set[str]] = {}
+        self.jobs_by_node: dict[str, set[str]] = {}
         """Node -> jobs that may use it."""
-        self.table = NodeTable()
-        self.book = OrderBook(peer_keys)
-        self.links: dict[str, Link] = {}
-        self.roster = NodeRegistry()
-        self.changed: Callable[[str], None] = lambda _job: None
+        self.node_table = NodeTable()
+        self.order_book = OrderBook(peer_keys)
+        self.agent_links: dict[str, Link] = {}
+        self.node_registry = NodeRegistry()
+        self.on_job_changed: Callable[[str], None] = lambda _job: None
         """Called with the id of a job whose visible status changed."""
         self.on_forgotten: list[Callable[[str], None]] = []
         """Callbacks that receive the id of a job evicted from memory."""
@@ -47,22 +47,24 @@ class ClusterState:
         """Evict a finished job that every node has released."""
         del self.jobs[name]
         self.environments.forget(name)
-        for node_entry in self.table.nodes.values():
+        for node_entry in self.node_table.nodes.values():
             node_entry.forget(name)
         for callback in self.on_forgotten:
             callback(name)
 
     def update_live(self, job: JobRecord) -> None:
-        """Keep `live` and `shares` consistent with the job's state."""
-        if not job.state.over:
-            self.live.setdefault(job.id, job)
-        elif self.live.pop(job.id, None) is not None:
-            for node in job.offers:
-                self.shares[node].discard(job.id)
+        """Keep `unfinished_jobs` and `jobs_by_node` consistent with the job's state."""
+        if not job.state.has_ended:
+            self.unfinished_jobs.setdefault(job.id, job)
+        elif self.unfinished_jobs.pop(job.id, None) is not None:
+            for node in job.allocated_nodes:
+                self.jobs_by_node[node].discard(job.id)
 
-    def closed(self, node_entry: NodeEntry) -> str:
+    def why_node_unavailable(self, node_entry: NodeEntry) -> str:
         """Return why no job may start on this node, or an empty string."""
-        closed = eligibility.unavailable_reason(node_entry, self.roster, self.clock.now(), self.silence.now)
+        closed = eligibility.unavailable_reason(
+            node_entry, self.node_registry, self.clock.now(), self.silence_clock.now
+        )
         return closed or orphans.blocking_reason(node_entry, self.jobs)
 
     def find(self, name: str) -> JobRecord | None:
@@ -80,4 +82,4 @@ class ClusterState:
         return self.jobs[name].views.status() if name in self.jobs else None
 
     def next_deadline(self) -> float:
-        return min((job.machine.deadline() for job in self.live.values()), default=math.inf)
+        return min((job.machine.deadline() for job in self.unfinished_jobs.values()), default=math.inf)

@@ -22,10 +22,10 @@ class WorkloadWatch:
         """Return the waiting jobs whose workload has had no connected agent for DELETED_AFTER_S."""
         workload_of_job = {
             name: workload
-            for name, job in self._cluster.live.items()
+            for name, job in self._cluster.unfinished_jobs.items()
             if job.state.stage in NEEDS_NODES and (workload := job.spec.placement.labels.get(WORKLOAD))
         }
-        nodes = self._cluster.table.nodes.values() if workload_of_job else ()
+        nodes = self._cluster.node_table.nodes.values() if workload_of_job else ()
         connected_workloads = {
             node_entry.report.labels.get(WORKLOAD)
             for node_entry in nodes

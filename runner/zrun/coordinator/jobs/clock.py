@@ -15,9 +15,9 @@ class MachineClock:
 
     def __init__(self, last: float = 0.0, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
-        self.restart(last)
+        self.continue_from(last)
 
-    def restart(self, last: float) -> None:
+    def continue_from(self, last: float) -> None:
         """Continue from `last`."""
         self._offset = last - self._monotonic()
 
@@ -36,7 +36,7 @@ class SilenceClock:
         self._clock = StallTolerantClock(max_gap_s=2 * period_s, stall_counts_s=2 * period_s)
         self.now = 0.0
 
-    def sweep(self, monotonic: float) -> float:
+    def advance_to(self, monotonic: float) -> float:
         """Advance the clock and return its new value."""
         self.now += self._clock.tick(monotonic)
         return self.now

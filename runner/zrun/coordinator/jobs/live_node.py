@@ -12,7 +12,7 @@ def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over
     gone. Some fields therefore fall back on the latest report that had rows.
     """
     report = node_entry.job(job)
-    report_with_rows = node_entry.last(job)
+    report_with_rows = node_entry.last_report_with_rows(job)
     # The metrics and warnings stay current for as long as the node reports on the job.
     shown_report = report_with_rows if over and report is None else report
 
@@ -25,29 +25,29 @@ def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over
     accounts = unpack_accounts(timed_report.accounts) if timed_report and timed_report.attempt == attempt else {}
 
     return LiveNode(
-        accounts=accounts,
-        heard_s=report_age_s(node_entry, now),
+        time_accounts=accounts,
+        report_age_s=report_age_s(node_entry, now),
         connected=node_entry.connected,
         rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
         total_steps=total_steps,
         metrics=shown_report.metrics if shown_report else {},
         phase_names=node_entry.phase_names(job),
         warnings=shown_report.warnings if shown_report else (),
-        standings=node_entry.standings(job),
+        collective_positions=node_entry.collective_positions(job),
         left_behind=report.left_behind if report else (),
         host=node_entry.vitals.host,
         gpus=gpu_statuses(node_entry.vitals),
-        standbys=report.standbys if report else (),
+        standby_bytes=report.standbys if report else (),
         usage=node_entry.usage(job, attempt),
-        held=report.held if report else None,
-        session=report.session if report else False,
+        held_memory=report.held if report else None,
+        uses_session=report.session if report else False,
         missing_mirror=report.missing_mirror if report else "",
         mirrored_step=report.mirrored_step if report else 0,
-        mirrored=report.mirrored if report else 0,
-        memory=(report.memory.step, report.memory.bytes) if report and report.memory else None,
+        mirrored_bytes=report.mirrored if report else 0,
+        newest_snapshot=(report.memory.step, report.memory.bytes) if report and report.memory else None,
     )
 
 
 def report_age_s(node_entry: NodeEntry, now: float) -> float:
     """Return how long ago the node's latest report came."""
-    return max(0.0, now - node_entry.came)
+    return max(0.0, now - node_entry.reported_at_machine_time)

@@ -68,7 +68,7 @@ def _since(folder: RunFolder, query: LogQuery, line_filter: Filter) -> dict[str,
         follower = Follower(folder, line_filter, [], query.after, newer=query.attempt is None)
     except ValueError as error:
         raise UsageError("after= is not a valid cursor", "use the cursor from the previous response") from error
-    lines = follower.new()
+    lines = follower.read_new_lines()
     attempt = files.select_attempt(folder, query.attempt)
     return {"attempt": attempt, "ranks": files.ranks(folder, attempt), "lines": lines, "cursor": follower.cursor}
 

@@ -64,11 +64,11 @@ class JobEnvironment:
 class JobRecord:
     """One job in the coordinator.
 
-    `handle` passes each journaled event to `machine`, which decides, and to `journaled`, which keeps the same fact from
+    `handle` passes each journaled event to `machine`, which decides, and to `event_summary`, which keeps the same fact from
     being journaled twice. After a restart, those two are rebuilt by replaying the journal, starting from a periodic
     copy, the `saved_state`, if there is one.
 
-    `watch` (the detectors) and `series` (the charts) follow the agents' reports instead. `views` and `run_files`
+    `watchdog_state` (the detectors) and `chart_series` (the charts) follow the agents' reports instead. `views` and `run_files`
     present all of it to the user.
     """
 
@@ -93,9 +93,9 @@ class JobRecord:
         self.machine = JobMachine(JobId(self.id))
         if saved_state is not None:
             self.machine.job = saved_state.job
-        self.opened = (entry.n, entry.at, entry.wall)
+        self.submission_stamp = (entry.n, entry.at, entry.wall_timestamp)
         """The submission's number in the journal, its time on the state machines' clock, and its timestamp."""
-        self.restored_n = 0
+        self.restored_event_number = 0
         """Event number of the saved state that this job was restored from."""
         self.events_since_save = 0
         """Events since the last saved state."""
@@ -106,24 +106,31 @@ class JobRecord:
 
         Unlike declared secrets, these values are stored on disk. They are only hidden from viewers.
         """
-        self.journaled = saved_state.told if saved_state else EventSummary()
+        self.event_summary = saved_state.told if saved_state else EventSummary()
         self.profiles: dict[str, Profile] = {}
         """The newest requests of `zrun profile`, by name."""
-        self.offers: dict[str, Devices] = {}
+        self.allocated_nodes: dict[str, Devices] = {}
         """The nodes that the scheduler has allocated to the job, each with the job's GPUs there."""
 
-        self.watch = WatchdogState(TimingStore(self.folder, file_writer, self._submitted_spec))
-        self.series = Series(self.folder, file_writer)
-        self.decided = entry.n
+        self.watchdog_state = WatchdogState(TimingStore(self.folder, file_writer, self._submitted_spec))
+        self.chart_series = Series(self.folder, file_writer)
+        self.last_event_number = entry.n
         """The number of the newest event that the job's machine has handled."""
-        self.clock_from = saved_state.clock_from if saved_state else math.inf
+        self.max_duration_start = saved_state.clock_from if saved_state else math.inf
         """The Unix time from which max_duration counts: the start of the launch's first attempt.
 
         It is infinite until then, because waiting for nodes does not count.
         """
 
-        self.views = JobViews(self.machine.job, parse_timestamp(entry.wall), table, clock, self.watch, self.series)
-        self.views.walls = saved_state.walls if saved_state else {}
+        self.views = JobViews(
+            self.machine.job,
+            parse_timestamp(entry.wall_timestamp),
+            table,
+            clock,
+            self.watchdog_state,
+            self.chart_series,
+        )
+        self.views.wall_timestamps = saved_state.walls if saved_state else {}
         self.run_files = RunFiles(self.folder, file_writer, self.redactor, self.views.incident, self.views.verdict)
 
     def summary(self) -> JobSummary:
@@ -135,14 +142,21 @@ class JobRecord:
             **self.views.summary(),
             "command": self.command,
             "duration_s": round(sum(durations), 3) if durations else None,
-            "loss": self.series.loss,
+            "loss": self.chart_series.loss,
             "bad_loss": bad_losses_view(job)[-1]["text"] if job.bad_losses else None,
         }
 
     def saved_state(self) -> SavedState:
         """Return a saved state equivalent to replaying the job's events."""
         submitted = Submitted(self.id, spec_to_dict(self._submitted_spec), str(self.folder.root))
-        return SavedState(self.opened, submitted, self.machine.job, self.journaled, self.views.walls, self.clock_from)
+        return SavedState(
+            self.submission_stamp,
+            submitted,
+            self.machine.job,
+            self.event_summary,
+            self.views.wall_timestamps,
+            self.max_duration_start,
+        )
 
     @property
     def spec(self) -> JobSpec:
@@ -154,7 +168,7 @@ class JobRecord:
         return format_command(self.redactor.value(self.spec.run))
 
     @property
-    def shown_spec(self) -> JobSpec:
+    def redacted_spec(self) -> JobSpec:
         """The current spec, without the credentials in its commands and variables."""
         spec = self.spec
         return replace(
@@ -173,7 +187,7 @@ class JobRecord:
     def take_secrets(self, values: Mapping[str, str]) -> None:
         """Store resubmitted secrets in memory. Their previous values remain redacted."""
         self.environment.secrets.update(values)
-        self.redactor.learn(values.values())
+        self.redactor.add_secrets(values.values())
 
     @property
     def state(self) -> Job:
@@ -183,15 +197,15 @@ class JobRecord:
     def handle(self, entry: Entry) -> list[Action]:
         """Pass an event to the machine. An exception is logged and loses only this decision."""
         self.events_since_save += 1
-        self.journaled.note(entry.event, entry.at)
-        self.decided = entry.n
+        self.event_summary.note(entry.event, entry.at)
+        self.last_event_number = entry.n
 
         # Each launch gets the full max_duration: from its next attempt, or from now if the job was only interrupted.
-        if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.over:
-            self.clock_from = math.inf
+        if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.has_ended:
+            self.max_duration_start = math.inf
         if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
             # This restarts a running clock. One that has not started stays infinite.
-            self.clock_from = max(self.clock_from, parse_timestamp(entry.wall))
+            self.max_duration_start = max(self.max_duration_start, parse_timestamp(entry.wall_timestamp))
 
         previous_attempt = self.state.attempt
         previous_incidents = len(self.state.incidents)
@@ -206,11 +220,11 @@ class JobRecord:
             self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
         if self.state.attempt != previous_attempt:
             # This starts the clock if it is still infinite. A later attempt leaves it unchanged.
-            self.clock_from = min(self.clock_from, parse_timestamp(entry.wall))
-            self.journaled.forget_before(self.state.attempt)
+            self.max_duration_start = min(self.max_duration_start, parse_timestamp(entry.wall_timestamp))
+            self.event_summary.forget_before(self.state.attempt)
         if (self.state.attempt, len(self.state.incidents)) != (previous_attempt, previous_incidents):
             # The machine knows no dates, so keep the timestamp of the new attempt or incident for display.
-            self.views.walls[entry.at] = entry.wall
+            self.views.wall_timestamps[entry.at] = entry.wall_timestamp
         return actions
 
 
@@ -254,7 +268,7 @@ class EnvironmentStore:
         self._environments.pop(job, None)
         self._jobs.pop(job, None)
 
-    def config(self, job: JobRecord) -> JobConfig:
+    def build_job_config(self, job: JobRecord) -> JobConfig:
         """Build the job config for agents. It includes the workers' secrets, but not the `notify` URLs."""
         spec = job.spec
         secrets = {name: value for name, value in job.environment.secrets.items() if name in spec.secrets}
@@ -263,7 +277,7 @@ class EnvironmentStore:
             job.id, str(job.folder.root), spec_to_dict(spec), dict(job.environment.env), secrets
         ).split_binary()
 
-    def redacted(self, report: NodeReport) -> NodeReport:
+    def redacted_report(self, report: NodeReport) -> NodeReport:
         """Remove secret values from a report before it is stored."""
         if not (redactors := self._redactors(report.jobs)):
             return report

@@ -69,7 +69,7 @@ class RunFiles:
         self._incident_view = incident_view
         self._verdict_view = verdict_view
 
-        self.removed = not folder.root.is_dir()
+        self.is_folder_deleted = not folder.root.is_dir()
         """The run directory was deleted before this process started."""
         self._last_stored_event, self._lines_of_last_event = _find_last_event(folder.events)
         self._verdict_written: JobVerdict | None = None
@@ -104,7 +104,7 @@ class RunFiles:
             if isinstance(action, OpenIncident | UpdateIncident | CloseIncident):
                 self._write_incident(incidents[action.number])
 
-    def remark(self, because: int, what: str, **fields: Any) -> None:
+    def append_remark(self, because: int, what: str, **fields: Any) -> None:
         """Append an unjournaled note from the coordinator to events.jsonl, such as a full disk."""
         line = {"ts": current_timestamp(), "because": because, "remark": what, **fields}
         text = json.dumps(line, ensure_ascii=False, default=str)
@@ -116,7 +116,7 @@ class RunFiles:
         verdict = self._redactor.value(self._verdict_view())
         if verdict != self._verdict_written:
             self._verdict_written = verdict
-            self._enqueue(self.folder.verdict, verdict)
+            self._enqueue(self.folder.verdict_file, verdict)
 
     def defer_verdict(self, n: int) -> None:
         """Defer the verdict to the next sweep, so that a thousand node reports do not each rebuild it."""
@@ -140,7 +140,7 @@ class RunFiles:
 
     def read_verdict(self) -> dict[str, Any]:
         """Read verdict.json; {} if it is missing or invalid."""
-        return read_json(self.folder.verdict)
+        return read_json(self.folder.verdict_file)
 
     def write_job(self, spec: JobSpec) -> None:
         """Write the updated spec.json and job.yaml."""
@@ -185,12 +185,12 @@ def event_line(entry: Entry) -> dict[str, Any]:
         fields["options"] = sorted(entry.event.options)
     # msgspec puts the event's type under the tag "e".
     name = fields.pop("e")
-    return {"ts": entry.wall, "at": round(entry.at, 3), "n": entry.n, "event": name, **fields}
+    return {"ts": entry.wall_timestamp, "at": round(entry.at, 3), "n": entry.n, "event": name, **fields}
 
 
 def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
     """Return the line in events.jsonl for an action that the event has caused."""
-    line = {"ts": entry.wall, "at": round(entry.at, 3), "because": action.because}
+    line = {"ts": entry.wall_timestamp, "at": round(entry.at, 3), "because": action.because}
 
     match action:
         case SendDesiredState():

@@ -63,5 +63,5 @@ def decode_state(state: bytes) -> SavedState:
     attempts = {attempt.number: attempt for attempt in saved_state.job.attempts}
     for node in saved_state.job.nodes.values():
         if node.order is not None and node.order.run is not None:
-            node.order = node.order.with_peers(attempts[node.order.run.attempt].index.peers)
+            node.order = node.order.with_peers(attempts[node.order.run.attempt].assignment_index.peers)
     return saved_state

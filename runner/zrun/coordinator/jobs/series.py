@@ -52,8 +52,8 @@ class Series:
         self._folder = folder
         self._file_writer = file_writer
 
-        self.saves = SaveTime()
-        self.speed = SpeedMeter()
+        self.save_time = SaveTime()
+        self.speed_meter = SpeedMeter()
         self._steps = Points()
         self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
@@ -108,7 +108,7 @@ class Series:
         """Sample the step and its duration from the report of rank 0's node, whose `rows` may be empty."""
         self._is_saving = False
         if attempt != self._sampled_step[0]:
-            self.speed.clear()
+            self.speed_meter.clear()
 
         try:
             row = RankRow.unpack(rows[: ROW.size])
@@ -125,7 +125,7 @@ class Series:
         if row.step_s:
             values[_STEP_TIME] = Summary.of(row.step_s)
             # Only a step with a measured time is marked. That leaves out the first, which may compile.
-            self.speed.mark(now, row.step)
+            self.speed_meter.mark(now, row.step)
         self._steps.add(attempt, row.step, now, values)
         self._touch()
 
@@ -139,9 +139,9 @@ class Series:
 
     def sample_saves(self, now: float, attempt: int, accounts: Iterable[Account], *, is_stalled: bool) -> None:
         """Update the time spent on saves. Call after `sample`, with the time accounts of the same report."""
-        before = self.saves.seconds
-        self.saves.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
-        if self.saves.seconds is not before:  # `look` replaces the dict whenever a value changes
+        before = self.save_time.seconds
+        self.save_time.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
+        if self.save_time.seconds is not before:  # `look` replaces the dict whenever a value changes
             self._touch()
 
     def add_time(self, now: float, attempt: int, spent: Account) -> None:
@@ -188,8 +188,8 @@ class Series:
             self._cached_dict = {
                 "every_s": self.every_s,
                 "steps_per_point": int(self._steps.width),
-                "saving_s": round(sum(self.saves.seconds.values(), 0.0), 3),
-                "saving_by_attempt": {str(attempt): seconds for attempt, seconds in self.saves.seconds.items()},
+                "saving_s": round(sum(self.save_time.seconds.values(), 0.0), 3),
+                "saving_by_attempt": {str(attempt): seconds for attempt, seconds in self.save_time.seconds.items()},
                 "columns": columns | to_columns(points),
                 "usage": to_columns(self._usage.ordered()),
                 "time": self._time.to_dict(),
@@ -252,7 +252,7 @@ class Series:
         except _INVALID:
             return  # missing or invalid
 
-        self.saves = saves
+        self.save_time = saves
         self._steps = steps
         self._usage = usage
         self._omitted = bool(stored.get("omitted"))

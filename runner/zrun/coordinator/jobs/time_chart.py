@@ -34,7 +34,7 @@ class TimeChart:
     def add(self, now: float, attempt: int, spent: Account) -> None:
         """Add the difference between two readings, the later of which was taken at `now`."""
         seconds = list(spent.seconds().values())
-        self._unseen = spent.unseen()
+        self._unseen = spent.unmeasured_waits()
         last = self._spans[-1] if self._spans else None
         from_s = max(now - spent.total_s, last.to_s if last else 0.0)
         self._append(_Span(attempt, from_s, now, seconds))

@@ -46,12 +46,12 @@ _IGNORED_FIELDS: Final = {
 
 
 class TimingStore:
-    """Persists a job's learned timings. `learned` is the latest value written or queued for writing."""
+    """Persists a job's learned timings. `learned_timings` is the latest value written or queued for writing."""
 
     def __init__(self, folder: RunFolder, file_writer: FileWriter, spec: JobSpec) -> None:
         self._folder = folder
         self._file_writer = file_writer
-        self.learned = _read(folder.root / FILE, _hash_spec(spec))
+        self.learned_timings = _read(folder.root / FILE, _hash_spec(spec))
         self._looked_at = -math.inf
 
     def due(self, now: float) -> bool:
@@ -60,9 +60,9 @@ class TimingStore:
 
     def save(self, learned: LearnedTimings, spec: JobSpec, now: float) -> None:
         self._looked_at = now
-        if learned == self.learned:
+        if learned == self.learned_timings:
             return
-        self.learned = learned
+        self.learned_timings = learned
         value = {"of": _hash_spec(spec), **asdict(learned)}
         self._file_writer.put(self._folder.root, self._folder.root / FILE, value)
 
@@ -98,29 +98,29 @@ def _seconds(value: Any) -> float:
 
 @dataclass
 class WatchdogState:
-    """A job's watchdog state. `since` is the machine time at which the current detector started.
+    """A job's watchdog state. `detector_started_at` is the machine time at which the current detector started.
 
     watchdog.py, slowness.py and stop_deadline.py keep here what they need from one sweep to the next. `begin` replaces
     the detectors whenever the job has new ranks.
     """
 
-    learning: TimingStore
+    timing_store: TimingStore
 
     # The detectors of the current ranks.
-    detector: HangDetector | None = None
+    hang_detector: HangDetector | None = None
     attempt: int = 0
     group: int = 0
     """Normally 0. If the script starts its own ranks, this numbers their successive process groups from 1."""
-    since: float = 0.0
-    stragglers: StragglerDetector = field(default_factory=StragglerDetector)
+    detector_started_at: float = 0.0
+    straggler_detector: StragglerDetector = field(default_factory=StragglerDetector)
 
     quick_checked_at: float = -math.inf
     """When the quick check for hangs last ran. An attempt with many ranks may skip the full check if that passes."""
-    looked_at: float = -math.inf
+    fully_checked_at: float = -math.inf
     """When the full check for hangs last ran."""
-    disorder: str = ""
+    timeout_conflict_warning: str = ""
     """A warning that the script's collective timeout would expire before the watchdog acts, or ""."""
-    timed_at: float = -math.inf
+    accounts_read_at: float = -math.inf
     """When the ranks' time accounts, which say on what they have spent their time, were last read."""
 
     judged_deadline: float | None = None
@@ -143,11 +143,15 @@ class WatchdogState:
         if slowness is None:
             return None
         watched_attempt, watch = slowness
-        return watch.mean if watched_attempt == attempt else None
+        return watch.mean_time_account if watched_attempt == attempt else None
 
     @property
-    def learned(self) -> LearnedTimings | None:
-        return self.detector.learned() if self.detector is not None else self.learning.learned
+    def learned_timings(self) -> LearnedTimings | None:
+        return (
+            self.hang_detector.learned_timings()
+            if self.hang_detector is not None
+            else self.timing_store.learned_timings
+        )
 
     def begin(self, watchdog: Watchdog, attempt: int, now: float, group: int = 0) -> HangDetector:
         """Create the detectors for new ranks.
@@ -155,18 +159,18 @@ class WatchdogState:
         They start from the timings learned so far. A script's second or later process group may do other work than the
         first, so it starts from nothing.
         """
-        self.detector = HangDetector(watchdog, attempt, None if group > 1 else self.learned)
+        self.hang_detector = HangDetector(watchdog, attempt, None if group > 1 else self.learned_timings)
         if group > 1:
             self._slowness = None
         self.group = group
         self.attempt = attempt
-        self.since = now
-        self.stragglers = StragglerDetector()
-        self.quick_checked_at = self.looked_at = -math.inf
-        return self.detector
+        self.detector_started_at = now
+        self.straggler_detector = StragglerDetector()
+        self.quick_checked_at = self.fully_checked_at = -math.inf
+        return self.hang_detector
 
     def limits(self, watchdog: Watchdog) -> list[Limit]:
         """Return the current timeouts, or those that the next attempt will start with."""
-        if self.detector is not None:
-            return [*self.detector.limits.table(), self.detector.collective]
-        return [*Limits(watchdog, self.learned).table(), collective_limit(watchdog)]
+        if self.hang_detector is not None:
+            return [*self.hang_detector.limits.list_timeouts(), self.hang_detector.collective_wait_limit]
+        return [*Limits(watchdog, self.learned_timings).list_timeouts(), collective_limit(watchdog)]

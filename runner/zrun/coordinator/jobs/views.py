@@ -45,13 +45,13 @@ class JobViews:
     def __init__(
         self, job: Job, submitted: float, table: NodeTable, clock: MachineClock, watch: WatchdogState, series: Series
     ) -> None:
-        self.series = series
-        self.walls: dict[float, str] = {}
+        self.chart_series = series
+        self.wall_timestamps: dict[float, str] = {}
         """The wall-clock date (RFC 3339) at which each attempt and incident began, by its time on the `clock`.
 
         That clock pauses while no coordinator runs, so it gives no dates. JobRecord fills these in from the journal.
         """
-        self.standstill = StandstillWatch()
+        self.standstill_watch = StandstillWatch()
         """Notices that the job has stopped advancing, so that the views show no outdated speed."""
         self._job = job
         self._past = ViewCache()
@@ -68,22 +68,24 @@ class JobViews:
     @property
     def steps_per_s(self) -> float | None:
         """The job's speed; None while it does not advance."""
-        return current_speed(self._job, self.standstill.latest, self.series.speed.steps_per_s)
+        return current_speed(self._job, self.standstill_watch.latest, self.chart_series.speed_meter.steps_per_s)
 
     def look_for_standstill(self) -> None:
-        """Pass the ranks' latest rows to `standstill`, if a check is due. No row is unpacked."""
+        """Pass the ranks' latest rows to `standstill_watch`, if a check is due. No row is unpacked."""
         job = self._job
         now = self._clock.now()
-        if job.current is None or not self.standstill.is_due(now, len(job.current.nodes)):
+        if job.latest_attempt is None or not self.standstill_watch.is_due(now, len(job.latest_attempt.nodes)):
             return
-        nodes = filter(None, map(self._table.nodes.get, job.current.nodes))
+        nodes = filter(None, map(self._table.nodes.get, job.latest_attempt.nodes))
         blocks = [
             NodeRows(
-                node_entry.node, rows=node_entry.block(job.job, job.attempt), heard_s=report_age_s(node_entry, now)
+                node_entry.node,
+                rows=node_entry.packed_rows(job.job, job.attempt),
+                report_age_s=report_age_s(node_entry, now),
             )
             for node_entry in nodes
         ]
-        self.standstill.look(job, now, motion(blocks), self.series.speed.steps_per_s)
+        self.standstill_watch.look(job, now, motion(blocks), self.chart_series.speed_meter.steps_per_s)
 
     def status(self) -> JobStatus:
         now = self._clock.now()
@@ -94,32 +96,34 @@ class JobViews:
             limits=self._limits(),
             submitted_unix=self._submitted_unix,
             past=self._past,
-            standstill=self.standstill.latest,
-            saves=self.series.saves.seconds,
+            standstill=self.standstill_watch.latest,
+            saves=self.chart_series.save_time.seconds,
         )
-        if not self._job.over:
+        if not self._job.has_ended:
             view["steps_per_s"] = self.steps_per_s
-            view["stragglers"] = [straggler.to_dict() for straggler in self._watch.stragglers.current]
-            # `disorder` warns that the script's collective timeout would expire before the watchdog acts.
-            view["warnings"] += [self._watch.disorder] if self._watch.disorder else []
+            view["stragglers"] = [straggler.to_dict() for straggler in self._watch.straggler_detector.current]
+            # `timeout_conflict_warning` warns that the script's collective timeout would expire before the watchdog acts.
+            view["warnings"] += [self._watch.timeout_conflict_warning] if self._watch.timeout_conflict_warning else []
         return self._with_timestamps(self._with_reported_values(view))
 
     def summary(self) -> JobSummary:
         """Return the job's row in the job list. The list is read often, so no rank rows are unpacked."""
         # The summary is built without node reports. Their step and total are filled in below.
         view = job_summary(self._job, {}, submitted_unix=self._submitted_unix)
-        assigned = self._job.current.nodes if self._job.current is not None else ()
+        assigned = self._job.latest_attempt.nodes if self._job.latest_attempt is not None else ()
         node_entries = [self._table.nodes[name] for name in assigned if name in self._table.nodes]
         paces = [node_entry.pace_of(self._job.job, self._job.attempt) for node_entry in node_entries]
         steps = [pace.step for pace in paces if pace is not None and pace.step]
         totals = [
-            last.total_steps for node_entry in node_entries if (last := node_entry.last(self._job.job)) is not None
+            last.total_steps
+            for node_entry in node_entries
+            if (last := node_entry.last_report_with_rows(self._job.job)) is not None
         ]
 
         return {
             **view,
-            **overdue_view(self._job, self._clock.now(), self.standstill.latest),
-            "step": min(steps) if steps and not self._job.over else view["step"],
+            **overdue_view(self._job, self._clock.now(), self.standstill_watch.latest),
+            "step": min(steps) if steps and not self._job.has_ended else view["step"],
             "total_steps": max(totals, default=0) or self._stored_verdict.get("total_steps"),
         }
 
@@ -129,20 +133,20 @@ class JobViews:
         return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted_unix))
 
     def verdict(self) -> JobVerdict:
-        nodes = self._nodes(self._clock.now()) if self._job.over else {}
+        nodes = self._nodes(self._clock.now()) if self._job.has_ended else {}
         view = verdict_view(
             self._job,
             nodes,
             submitted_unix=self._submitted_unix,
             past=self._past,
-            standstill=self.standstill.latest,
-            saves=self.series.saves.seconds,
+            standstill=self.standstill_watch.latest,
+            saves=self.chart_series.save_time.seconds,
         )
         return self._with_timestamps(self._with_reported_values(view))
 
     def incident(self, number: int) -> IncidentDetail:
         view = incident_view(self._job, number, submitted_unix=self._submitted_unix)
-        view["at"] = self.walls.get(self._job.incidents[number - 1].opened_at, view["at"])
+        view["at"] = self.wall_timestamps.get(self._job.incidents[number - 1].opened_at, view["at"])
         return view
 
     def describe(self, spec: JobSpec) -> JobDescription:
@@ -159,10 +163,10 @@ class JobViews:
         incidents = view["incidents"]
         listed_records = self._job.attempts[-len(attempts) :]
         for attempt, record in zip(attempts, listed_records, strict=True):
-            attempt["at"] = self.walls.get(record.ordered_at, attempt["at"])
+            attempt["at"] = self.wall_timestamps.get(record.ordered_at, attempt["at"])
         for incident in incidents:  # by id: the view omits healthy pauses
             incident_record = self._job.incidents[incident["id"] - 1]
-            incident["at"] = self.walls.get(incident_record.opened_at, incident["at"])
+            incident["at"] = self.wall_timestamps.get(incident_record.opened_at, incident["at"])
         return view
 
     def _limits(self) -> list[Limit]:
@@ -173,7 +177,7 @@ class JobViews:
         table = self._table.nodes
         job = self._job
         return {
-            name: live_node(table[name], job.job, job.attempt, now, over=job.over)
+            name: live_node(table[name], job.job, job.attempt, now, over=job.has_ended)
             for name in job.nodes
             if name in table
         }
@@ -184,28 +188,28 @@ class JobViews:
         """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
         self._measured = verdict.get("measured")
         is_current = verdict.get("state") == self._job.state.value and verdict.get("attempt") == self._job.attempt
-        if self._job.over and is_current:
+        if self._job.has_ended and is_current:
             unjournaled = ("nodes", "total_steps", "step_s", "time")
             self._stored_verdict = {name: verdict[name] for name in unjournaled if verdict.get(name)}
 
     def _with_reported_values(self, view: _Verdict) -> _Verdict:
         """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
         view["measured"] = self._first_step_measurements()
-        view["loss"] = self.series.loss
-        if self._stored_verdict and self._job.over and not any(node["ranks"] for node in view["nodes"]):
+        view["loss"] = self.chart_series.loss
+        if self._stored_verdict and self._job.has_ended and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._stored_verdict})
         return view
 
     def _first_step_measurements(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
-        current = self._job.current
+        current = self._job.latest_attempt
         previous = self._measured
         if current is None or (previous is not None and previous.get("attempt") == current.number):
             return previous
 
         measurements = []
         for name in current.nodes:
-            report = self._table.nodes[name].last(self._job.job) if name in self._table.nodes else None
+            report = self._table.nodes[name].last_report_with_rows(self._job.job) if name in self._table.nodes else None
             if report is None or report.attempt != current.number or not report.measured:
                 return previous
             measurements.append(report.measured)

@@ -24,25 +24,25 @@ class WriteQueue:
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[JobRecord, Entry, list[Action]]] = deque()
-        self.later: Callable[[Callable[[], None]], object] = lambda call: call()
+        self.schedule_call: Callable[[Callable[[], None]], object] = lambda call: call()
         """Schedules a call: immediately by default, or with `call_soon` on an event loop."""
 
     @property
-    def done(self) -> bool:
+    def is_empty(self) -> bool:
         return not self._waiting
 
     def put(self, job: JobRecord, entry: Entry, actions: list[Action]) -> None:
         """Queue an event and the actions that it produced."""
         self._waiting.append((job, entry, actions))
         if len(self._waiting) == 1:
-            self.later(self._write_slice)
+            self.schedule_call(self._write_slice)
 
     def finish(self) -> None:
         """Process the whole queue now."""
         while self._waiting:
             self.write(*self._waiting.popleft())
 
-    def verdicts(self, jobs: Iterable[JobRecord]) -> None:
+    def write_due_verdicts(self, jobs: Iterable[JobRecord]) -> None:
         """Write the due verdicts, oldest first, within the time budget."""
         until = time.monotonic() + VERDICTS_S
         due = [job for job in jobs if job.run_files.verdict_due is not None]
@@ -74,5 +74,5 @@ class WriteQueue:
             self.write(*self._waiting[0])
             self._waiting.popleft()
             if self._waiting and time.monotonic() >= until:
-                self.later(self._write_slice)
+                self.schedule_call(self._write_slice)
                 return

@@ -38,13 +38,13 @@ _decoder: msgspec.msgpack.Decoder[Event] = msgspec.msgpack.Decoder(Event)
 class Entry:
     """One journaled event, with its number `n`. `job` is None if it concerns the whole cluster.
 
-    `at` is its time in seconds on the state machines' clock, and `wall` its RFC 3339 timestamp in UTC.
+    `at` is its time in seconds on the state machines' clock, and `wall_timestamp` its RFC 3339 timestamp in UTC.
     """
 
     n: int
     job: str | None
     at: float
-    wall: str
+    wall_timestamp: str
     event: Event
 
 
@@ -72,13 +72,13 @@ class StateRow:
 class Listener:
     """Callbacks, invoked on the writer thread.
 
-    `committed(n)`: all events up to n are durable. `trouble(text)`: commits are failing and will be retried; None means
-    that they recovered. `lead_lost(why)`: another coordinator is the leader.
+    `on_committed(n)`: all events up to n are durable. `on_error_changed(text)`: commits are failing and will be retried; None means
+    that they recovered. `on_leadership_lost(why)`: another coordinator is the leader.
     """
 
-    committed: Callable[[int], None]
-    trouble: Callable[[str | None], None]
-    lead_lost: Callable[[str], None] = lambda _why: None
+    on_committed: Callable[[int], None]
+    on_error_changed: Callable[[str | None], None]
+    on_leadership_lost: Callable[[str], None] = lambda _why: None
 
 
 class Journal:
@@ -95,8 +95,8 @@ class Journal:
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
         self._committing_since: float | None = None
-        self.last_n = 0
-        self.last_at = 0.0
+        self.last_event_number = 0
+        self.last_event_at = 0.0
         self._next_n = 1
 
     @property
@@ -114,15 +114,15 @@ class Journal:
         """Return whether the journal has a saved state, of any schema. Raises JournalError."""
         try:
             return self._store.has_saved_states()
-        except self._store.errors as error:
-            raise self._store.damaged(_cause(error)) from error
+        except self._store.retryable_errors as error:
+            raise self._store.unreadable_error(_cause(error)) from error
 
     def saved_states(self, shape: str) -> list[StateRow]:
         """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
         try:
             return [StateRow(*row) for row in self._store.saved_states(shape)]
-        except self._store.errors as error:
-            raise self._store.damaged(_cause(error)) from error
+        except self._store.retryable_errors as error:
+            raise self._store.unreadable_error(_cause(error)) from error
 
     def save_state(self, saved_state: StateRow) -> None:
         """Queue a saved state behind all earlier events. Thread-safe."""
@@ -138,22 +138,22 @@ class Journal:
 
         Raises JournalError for a hole, a damaged page, a newer policy, or such a row without `on_damage`.
         """
-        errors: tuple[type[Exception], ...] = (*self._store.errors, ValueError)
+        errors: tuple[type[Exception], ...] = (*self._store.retryable_errors, ValueError)
         try:
-            last_n, count, at = self._store.last()
+            last_n, count, at = self._store.read_event_stats()
             # Events are numbered from 1 without gaps.
             if last_n != count:
-                raise self._store.damaged(f"{last_n - count} of {last_n} events are missing")
+                raise self._store.unreadable_error(f"{last_n - count} of {last_n} events are missing")
             for row in self._store.rows():
                 if (entry := self._decode(row, on_damage)) is not None:
-                    self.last_at = entry.at
+                    self.last_event_at = entry.at
                     yield entry
-            self.last_n = last_n
+            self.last_event_number = last_n
             self._next_n = last_n + 1
             # The newest event may be covered by a saved state, and so not be yielded. Use its time unless damaged.
-            self.last_at = at if isinstance(at, float) else self.last_at
+            self.last_event_at = at if isinstance(at, float) else self.last_event_at
         except errors as error:
-            raise self._store.damaged(_cause(error)) from error
+            raise self._store.unreadable_error(_cause(error)) from error
 
     def start(self, listener: Listener) -> None:
         self._thread = threading.Thread(target=self._write, args=(listener,), name="journal-writer", daemon=True)
@@ -167,9 +167,9 @@ class Journal:
         packed = _encoder.encode(event)
         entry = Entry(self._next_n, job, at, current_timestamp(), event)
         self._next_n += 1
-        self.last_n = entry.n
-        self.last_at = at
-        self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall, "event": packed})
+        self.last_event_number = entry.n
+        self.last_event_at = at
+        self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall_timestamp, "event": packed})
         return entry
 
     def restore_file(self) -> None:
@@ -197,7 +197,7 @@ class Journal:
             newer_policy = row.job is None and "`$.policy`" in str(error)
             if on_damage is None or newer_policy:
                 problem = f"event {row.n} is damaged or was written by a newer zrun: {error}"
-                raise self._store.damaged(problem) from error
+                raise self._store.unreadable_error(problem) from error
             on_damage(DamagedRow(row.n, row.job, str(error), row.event if isinstance(row.event, bytes) else b""))
             return None
 
@@ -209,7 +209,7 @@ class Journal:
                 if not self._commit_with_retries(rows, states, listener):
                     return
         except LeadLostError as error:
-            listener.lead_lost(str(error))
+            listener.on_leadership_lost(str(error))
 
     def _next_batch(self) -> tuple[list[dict[str, Any]], list[StateRow], bool]:
         """Wait for work. Returns the pending rows, the pending saved states and whether to stop."""
@@ -229,18 +229,18 @@ class Journal:
         while True:
             try:
                 self._commit(rows, states)
-            except self._store.errors as error:
+            except self._store.retryable_errors as error:
                 if not troubled:
                     troubled = True
-                    listener.trouble(_cause(error))
+                    listener.on_error_changed(_cause(error))
                 if self._closing.wait(RETRY_S):
                     return False
                 continue
 
             if troubled:
-                listener.trouble(None)
+                listener.on_error_changed(None)
             if rows:
-                listener.committed(rows[-1]["n"])
+                listener.on_committed(rows[-1]["n"])
             return True
 
     def _commit(self, rows: list[dict[str, Any]], states: list[StateRow]) -> None:
@@ -249,7 +249,7 @@ class Journal:
             if rows or states:
                 self._store.commit(rows, [asdict(state) for state in states])
             else:
-                self._store.beat()
+                self._store.do_periodic_work()
         finally:
             self._committing_since = None
 

@@ -100,11 +100,11 @@ class PostgresStore(Store):
     `_seen_since` is when that row changed. A failed write drops the connection, and the next one connects again.
 
     The base class has the journal's SQL, and runs it inside the overrides `_reading` and `_writing`. The journal calls
-    `beat` each second in which it has nothing to commit, and repeats a write that raises one of `errors`.
+    `do_periodic_work` each second in which it has nothing to commit, and repeats a write that raises one of `retryable_errors`.
     """
 
     shared = True
-    errors = (sa.exc.SQLAlchemyError,)
+    retryable_errors = (sa.exc.SQLAlchemyError,)
 
     def __init__(self, url: str) -> None:
         self._url = _parsed(url)
@@ -164,7 +164,7 @@ class PostgresStore(Store):
         """As last seen by `try_to_lead`."""
         return self._seen
 
-    def serving(self, address: str, proof: str) -> None:
+    def set_published_address(self, address: str, proof: str) -> None:
         """Set the address and token proof to publish with the next heartbeat."""
         self._address_and_proof = (address, proof)
 
@@ -174,10 +174,10 @@ class PostgresStore(Store):
         yield _TextConnection(connection, streams=True)
         connection.rollback()
 
-    def beat(self) -> None:
+    def do_periodic_work(self) -> None:
         self.commit(())
 
-    def damaged(self, what: str) -> JournalError:
+    def unreadable_error(self, what: str) -> JournalError:
         return JournalError(
             f"the journal at {self._name} cannot be read: {what}",
             "keep it for inspection and use another database; job history is lost, but checkpoints are not touched",

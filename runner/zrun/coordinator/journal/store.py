@@ -79,8 +79,8 @@ class Store(ABC):
 
     shared: bool
     """Whether another coordinator may take over, in which case no action may precede its commit."""
-    errors: tuple[type[Exception], ...]
-    """What a failed read or write raises. `commit` and `beat` may then be retried."""
+    retryable_errors: tuple[type[Exception], ...]
+    """What a failed read or write raises. `commit` and `do_periodic_work` may then be retried."""
 
     def has_saved_states(self) -> bool:
         with self._reading() as connection:
@@ -97,7 +97,7 @@ class Store(ABC):
         with self._reading() as connection:
             yield from map(EventRow._make, connection.execute(_UNCOVERED_EVENTS))
 
-    def last(self) -> tuple[int, int, float]:
+    def read_event_stats(self) -> tuple[int, int, float]:
         """Return the number of the newest event, the count of all events, and the newest one's machine time."""
         with self._reading() as connection:
             [(count,)] = connection.execute("SELECT count(*) FROM events")
@@ -117,11 +117,11 @@ class Store(ABC):
     @abstractmethod
     def _writing(self) -> AbstractContextManager[Connection]: ...
     @abstractmethod
-    def beat(self) -> None:
+    def do_periodic_work(self) -> None:
         """Do the store's periodic work. The journal calls this when it wakes with nothing to commit."""
 
     @abstractmethod
-    def damaged(self, what: str) -> JournalError:
+    def unreadable_error(self, what: str) -> JournalError:
         """Return the error for a journal that cannot be read because of `what`."""
 
     @abstractmethod
@@ -141,14 +141,17 @@ class SqliteStore(Store):
     """
 
     shared = False
-    errors = (sqlite3.Error, OSError)  # OSError if the lease cannot be read, because its file server is unreachable
+    retryable_errors = (
+        sqlite3.Error,
+        OSError,
+    )  # OSError if the lease cannot be read, because its file server is unreachable
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
         self._path = path
         self._exclusive = exclusive
         self._connection: sqlite3.Connection | None = None
         self.restore_wanted = threading.Event()
-        """Set it if the file was deleted. The next `commit` or `beat` then writes it again."""
+        """Set it if the file was deleted. The next `commit` or `do_periodic_work` then writes it again."""
         self._open()
 
     def _open(self) -> None:
@@ -159,9 +162,9 @@ class SqliteStore(Store):
             with self._transaction() as connection:
                 present = [name for (name,) in connection.execute("SELECT name FROM sqlite_master")]
                 prepare(connection, str(path), present, _SQLITE_TYPES)
-        except self.errors as error:
+        except self.retryable_errors as error:
             self.close()
-            raise self.damaged(str(error)) from error
+            raise self.unreadable_error(str(error)) from error
         except BaseException:
             self.close()
             raise
@@ -190,10 +193,10 @@ class SqliteStore(Store):
 
     def _writing(self) -> AbstractContextManager[sqlite3.Connection]:
         # Restore a deleted file first, if that was requested.
-        self.beat()
+        self.do_periodic_work()
         return self._transaction()
 
-    def beat(self) -> None:
+    def do_periodic_work(self) -> None:
         """Write the journal's file again if it was deleted and `restore_wanted` is set.
 
         PostgreSQL's store sends a heartbeat here, but no other coordinator watches this one.
@@ -218,7 +221,7 @@ class SqliteStore(Store):
         with contextlib.closing(target):
             self._connected().backup(target)
 
-    def damaged(self, what: str) -> JournalError:
+    def unreadable_error(self, what: str) -> JournalError:
         path = self._path
         if "disk is full" in what:
             return JournalError(f"the journal {path} cannot be opened: {what}", "free disk space; nothing is damaged")

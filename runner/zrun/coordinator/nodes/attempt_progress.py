@@ -47,14 +47,14 @@ def _done_by_all(
     job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment
 ) -> int | None:
     """Return the newest step completed by all ranks, or None if this node's report cannot have advanced it."""
-    node_step = node_entry.completed_of(job, assignment.attempt)
+    node_step = node_entry.completed_step_of(job, assignment.attempt)
     if node_step is None:
         return None
     # The job is no further than this node, so if the node's step is journaled already, no scan can find news.
     # `started` is the last attempt to have made a step, and `verified` the last journaled (attempt, step).
     if summary.started == assignment.attempt and (assignment.attempt, node_step) <= summary.verified:
         return None
-    return table.completed(job, assignment.attempt, assignment.nodes)
+    return table.completed_step(job, assignment.attempt, assignment.nodes)
 
 
 def _progress(

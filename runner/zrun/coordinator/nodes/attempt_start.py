@@ -109,7 +109,7 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
         if node_entry.report is None or (report := node_entry.job(job)) is None or report.restored_at is None:
             return None, None
         # Add the time from the restore to the report, on the node's clock, and the report's age, on ours.
-        ages.append(node_entry.report.at - report.restored_at + now - node_entry.came)
+        ages.append(node_entry.report.at - report.restored_at + now - node_entry.reported_at_machine_time)
         if report.restore_s is not None:
             restores.append(report.restore_s)
 

@@ -86,7 +86,7 @@ class NodeCheck:
         now = self._cluster.clock.now()
         if reply.check_reducing:
             # The node has entered the all-reduce.
-            test.reducing.setdefault(node, now)
+            test.entered_all_reduce_at.setdefault(node, now)
         elif reply.check_port:
             # The first node is listening, so the second can connect.
             second_node = test.nodes[1]
@@ -113,7 +113,7 @@ class NodeCheck:
         """Send a node its part of a test. `port` is 0 for the first node, which chooses the port."""
         pair = self._tests[number].nodes
         settings = self._settings
-        if (link := self._cluster.links.get(node)) is None:
+        if (link := self._cluster.agent_links.get(node)) is None:
             return
 
         addresses = self._addresses[pair[0]], self._addresses[pair[1]]
@@ -125,12 +125,15 @@ class NodeCheck:
 
     def _count_gpus(self, node: str) -> int:
         devices = self._nodes[node].devices
-        count = self._cluster.table.nodes[node].vitals.gpus if devices is None else len(devices)
+        count = self._cluster.node_table.nodes[node].vitals.gpus if devices is None else len(devices)
         return min(count, self._settings.max_gpus or count)
 
     def _is_present(self, node: str) -> bool:
         cluster = self._cluster
-        return node in cluster.links and cluster.silence.now - cluster.table.nodes[node].heard < _ABSENT_S
+        return (
+            node in cluster.agent_links
+            and cluster.silence_clock.now - cluster.node_table.nodes[node].reported_at < _ABSENT_S
+        )
 
 
 @dataclass(slots=True)
@@ -151,19 +154,19 @@ class NodeChecks:
         self._job_checks: Mapping[tuple[str, int], NodeCheck] = {}
         """The running checks by job and incident number. The check before a start has the number 0."""
         self._spare_checks: dict[str, _SpareCheck] = {}
-        self.requested: set[NodeCheck] = set()
+        self.requested_checks: set[NodeCheck] = set()
         """Checks that API requests are waiting for."""
 
     def take(self, node: str, reply: Examined) -> None:
         of_spares = (periodic.check for periodic in self._spare_checks.values() if periodic.check is not None)
-        for check in (*self._job_checks.values(), *of_spares, *self.requested):
+        for check in (*self._job_checks.values(), *of_spares, *self.requested_checks):
             check.take(node, reply)
 
     def poll_jobs(self) -> list[tuple[str, NodesChecked]]:
         """Start the checks that jobs wait for, drop abandoned ones, and return the events of finished ones."""
         running = {}
         events = []
-        for job in self._cluster.live.values():
+        for job in self._cluster.unfinished_jobs.values():
             incident = incident_under_check(job.state)
             if incident is None and not nodes_under_start_check(job.state):
                 continue
@@ -183,9 +186,11 @@ class NodeChecks:
         now = self._cluster.clock.now()
         events = []
         # Add an entry for each new job, and drop those of the jobs that have ended.
-        self._spare_checks = {name: self._spare_checks.get(name) or _SpareCheck() for name in self._cluster.live}
+        self._spare_checks = {
+            name: self._spare_checks.get(name) or _SpareCheck() for name in self._cluster.unfinished_jobs
+        }
         for name, periodic in self._spare_checks.items():
-            job = self._cluster.live[name]
+            job = self._cluster.unfinished_jobs[name]
             spares = spares_to_check(job.state)
             if not spares or periodic.attempt != job.state.attempt:
                 periodic.check = None  # abandon it: a restart of the job may have put the spares to work
@@ -199,8 +204,8 @@ class NodeChecks:
             if periodic.check is not None and (verdict := periodic.check.poll()) is not None:
                 periodic.check = None
                 periodic.due = now + SPARE_CHECK_S
-                if verdict.faulty:
-                    events.append((name, SparesFailed(verdict.faulty)))
+                if verdict.faulty_nodes:
+                    events.append((name, SparesFailed(verdict.faulty_nodes)))
         return events
 
     def _start(self, job: JobRecord) -> NodeCheck | None:
@@ -212,7 +217,7 @@ class NodeChecks:
         cluster = self._cluster
         state = job.state
         starting_nodes = nodes_under_start_check(state)
-        previous_nodes = (*state.current.nodes, *state.spares) if state.current is not None else ()
+        previous_nodes = (*state.latest_attempt.nodes, *state.spares) if state.latest_attempt is not None else ()
         # An agent knows the job only once it has been sent an order for it.
         names = [name for name in starting_nodes or previous_nodes if state.nodes[name].order is not None]
 
@@ -225,12 +230,14 @@ class NodeChecks:
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""
-        nodes = [job.state.nodes[name] for name in names if name in self._cluster.links and name in job.offers]
+        nodes = [
+            job.state.nodes[name] for name in names if name in self._cluster.agent_links and name in job.allocated_nodes
+        ]
         # A node is `fresh` if it has reported since this coordinator started.
         return [node for node in nodes if node.fresh and node.order is not None]
 
     def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
-        attempt = job.state.current
+        attempt = job.state.latest_attempt
         # Test no more GPUs of a node than the job has ranks there, if that number is known.
         if attempt:
             max_gpus = min(attempt.ranks.values(), default=None)
@@ -249,10 +256,10 @@ def _as_event(incident: int, verdict: CheckVerdict) -> NodesChecked:
     return NodesChecked(
         incident,
         verdict.summary,
-        faulty=verdict.faulty,
-        links=verdict.links,
+        faulty=verdict.faulty_nodes,
+        links=verdict.failed_links,
         set_aside=verdict.set_aside,
-        unclear=verdict.unclear,
+        unclear=verdict.inconclusive_nodes,
         bandwidths=verdict.bandwidths,
-        slow=verdict.slow,
+        slow=verdict.slow_nodes,
     )

@@ -17,9 +17,9 @@ _LAST_PORT: Final = 65535
 
 
 async def probe_agent(cluster: ClusterState, node_entry: NodeEntry, remote_host: str) -> None:
-    """Set `node_entry.died` if the agent's port refuses connections. It had connected from `remote_host`."""
+    """Set `node_entry.found_dead_at` if the agent's port refuses connections. It had connected from `remote_host`."""
     report = node_entry.report
-    closed_at = node_entry.closed
+    closed_at = node_entry.disconnected_at
     # Behind a proxy or NAT, the address that the agent reports may belong to another machine here.
     # An IPv6 socket shows the IPv4 client 10.0.0.5 as ::ffff:10.0.0.5.
     if (
@@ -31,10 +31,10 @@ async def probe_agent(cluster: ClusterState, node_entry: NodeEntry, remote_host:
 
     for delay_s in DELAYS_S:
         await asyncio.sleep(delay_s)
-        if node_entry.closed != closed_at or not cluster.shares.get(node_entry.node):
+        if node_entry.disconnected_at != closed_at or not cluster.jobs_by_node.get(node_entry.node):
             return  # the agent has reconnected, or no job needs the answer
-        if await _is_refused(report.address, report.peer_port) and node_entry.closed == closed_at:
-            node_entry.died = cluster.silence.now
+        if await _is_refused(report.address, report.peer_port) and node_entry.disconnected_at == closed_at:
+            node_entry.found_dead_at = cluster.silence_clock.now
             cluster.log.warning("agent died", node=node_entry.node, why="its host refuses connections to its port")
             return
 

@@ -26,40 +26,44 @@ SKEW_GRACE_S: Final = 2.0
 
 def unavailable_reason(node_entry: NodeEntry, roster: NodeRegistry, now: float, silence: float) -> str:
     """Return why no job may start on the node, or an empty string. The text is stable while the cause persists."""
-    # `roster.closed` returns why the node is quarantined, and `unfit` is the last result of `check_health`.
-    return absence_reason(node_entry, silence) or roster.closed(node_entry.node, now) or node_entry.unfit
+    # `roster.quarantine_reason` returns why the node is quarantined, and `health_problem` is the last result of `check_health`.
+    return (
+        absence_reason(node_entry, silence)
+        or roster.quarantine_reason(node_entry.node, now)
+        or node_entry.health_problem
+    )
 
 
 def absence_reason(node_entry: NodeEntry, silence: float) -> str:
     """Return a reason if the node is unresponsive or about to leave."""
     if node_entry.report is None:
         return ""
-    if silence - node_entry.heard >= SILENT_S:
+    if silence - node_entry.reported_at >= SILENT_S:
         return "not responding"
     return "it is leaving or has left" if node_entry.report.leaving_in_s is not None else ""
 
 
 def is_clock_synced(node_entry: NodeEntry, at: float, wall: float) -> bool:
     """Return whether the node's clock is and was in sync, so that `check_health` need not run again."""
-    was_synced = node_entry.off_since == math.inf  # otherwise it is the time at which a skew was first seen
+    was_synced = node_entry.clock_skewed_since == math.inf  # otherwise it is the time at which a skew was first seen
     return abs(at - wall) <= MAX_SKEW_S and was_synced
 
 
 def check_health(node_entry: NodeEntry, at: float, wall: float, silence: float) -> str:
-    """Return the node's health problem, or an empty string. The caller stores it in `node_entry.unfit`.
+    """Return the node's health problem, or an empty string. The caller stores it in `node_entry.health_problem`.
 
     The problem is either a skewed clock, or one that the node's agent has reported.
     """
     reported_problem = node_entry.vitals.unfit
     skew_s = at - wall if at else 0.0  # 0 means that the report has no time
     if abs(skew_s) <= MAX_SKEW_S:
-        node_entry.off_since = math.inf
+        node_entry.clock_skewed_since = math.inf
         return reported_problem
 
-    node_entry.off_since = min(node_entry.off_since, silence)
-    if silence - node_entry.off_since < SKEW_GRACE_S:
+    node_entry.clock_skewed_since = min(node_entry.clock_skewed_since, silence)
+    if silence - node_entry.clock_skewed_since < SKEW_GRACE_S:
         return reported_problem
-    if node_entry.unfit:
-        return node_entry.unfit  # keep the earlier text, which would otherwise change with each measurement
+    if node_entry.health_problem:
+        return node_entry.health_problem  # keep the earlier text, which would otherwise change with each measurement
     direction = "ahead of" if skew_s > 0 else "behind"
     return f"its clock is {abs(skew_s):.0f} s {direction} the coordinator's"

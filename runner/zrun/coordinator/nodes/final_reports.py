@@ -27,16 +27,18 @@ READ_S: Final = 5.0
 
 def recover_at_startup(cluster: Cluster) -> bool:
     """Check all running jobs, and return whether any had finished."""
-    jobs = list(cluster.live.values())
+    jobs = list(cluster.unfinished_jobs.values())
     for job in jobs:
         if (attempt := _running_attempt(job)) is not None:
             _deliver(cluster, job, attempt, _read(job, attempt))
-    return any(job.state.over for job in jobs)
+    return any(job.state.has_ended for job in jobs)
 
 
 async def recover_for_new_agent(cluster: Cluster, node: str, boot: str) -> None:
     """Check the jobs that this node ran under another agent. Call before the new agent's first report."""
-    for job in [cluster.live[name] for name in cluster.shares.get(node, ()) if name in cluster.live]:
+    for job in [
+        cluster.unfinished_jobs[name] for name in cluster.jobs_by_node.get(node, ()) if name in cluster.unfinished_jobs
+    ]:
         attempt = _running_attempt(job)
         if attempt is not None and (assignment := attempt.assignment_of(node)) is not None and assignment.boot != boot:
             with contextlib.suppress(TimeoutError):
@@ -44,7 +46,7 @@ async def recover_for_new_agent(cluster: Cluster, node: str, boot: str) -> None:
 
 
 def _running_attempt(job: JobRecord) -> AttemptRecord | None:
-    return job.state.current if job.state.stage in TRAINING else None
+    return job.state.latest_attempt if job.state.stage in TRAINING else None
 
 
 def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
@@ -79,17 +81,17 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
     table = NodeTable()  # not the cluster's table: these agents may no longer exist
     now = cluster.clock.now()
     for report in reports:
-        table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence.now, now)
-        table.nodes[report.node].take(report)
-        if (node_entry := cluster.table.nodes.get(report.node)) is not None:
+        table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence_clock.now, now)
+        table.nodes[report.node].replace_report(report)
+        if (node_entry := cluster.node_table.nodes.get(report.node)) is not None:
             node_entry.store_report(job.id, report.jobs[job.id])
 
     for assignment in attempt.assignments:
         assigned = Assignment(attempt.number, attempt.nodes, assignment.devices)
-        for event in derive_events(job.id, job.journaled, table.nodes[assignment.node], table, assigned, now):
+        for event in derive_events(job.id, job.event_summary, table.nodes[assignment.node], table, assigned, now):
             cluster.emit(job.id, event)
 
     # Drop the orders for disconnected nodes, whose agents may never return to confirm them.
     for assignment in attempt.assignments:
-        if job.state.over and assignment.node not in cluster.links:
-            cluster.book.withdraw(assignment.node, job.id)  # a node that still has the job will report it
+        if job.state.has_ended and assignment.node not in cluster.agent_links:
+            cluster.order_book.withdraw(assignment.node, job.id)  # a node that still has the job will report it

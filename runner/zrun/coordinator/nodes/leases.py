@@ -7,7 +7,7 @@ leases are extended.
 A node is *absent* if it is disconnected, or has not reported for half a lease. It is *proved down* if its agent is
 known to be dead and the witness's collectives have stopped since.
 
-All times are on the clock `cluster.silence`, which leaves out the coordinator's own stalls. A node's `heard` is the
+All times are on the clock `cluster.silence_clock`, which leaves out the coordinator's own stalls. A node's `reported_at` is the
 time of its latest report.
 """
 
@@ -27,14 +27,14 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
 
     `quiet` has the nodes that may be absent. The caller finds them once for all jobs, by the shortest lease of any.
     """
-    attempt = job.state.current
-    table = cluster.table.nodes
+    attempt = job.state.latest_attempt
+    table = cluster.node_table.nodes
     restart = job.spec.restart
     # No evidence is needed if the ranks are gone, if there is no other node, or if the job goes by leases alone.
     if attempt is None or attempt.down or len(attempt.assignments) == 1 or restart.fence == "lease":
         return []
 
-    now = cluster.silence.now
+    now = cluster.silence_clock.now
     absent = []
     for name in attempt.nodes:
         if name in quiet or name not in table:
@@ -45,9 +45,9 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
         return []
 
     node_entries = [table[name] for name in attempt.nodes if name in table]
-    last_heard_node = max(node_entries, key=lambda node_entry: node_entry.heard, default=None)
+    last_heard_node = max(node_entries, key=lambda node_entry: node_entry.reported_at, default=None)
     if last_heard_node is None:
-        witness = Witness(still_since=now, heard=now)
+        witness = Witness(still_since=now, last_heard_at=now)
     else:
         witness = _witness(last_heard_node, job.id, attempt.number)
 
@@ -62,18 +62,20 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
     member = job.state.nodes[node]
     lost = is_lost(job.state, member)
     if node_entry is None:
-        return Absence(node, since=-math.inf, lost=lost)
+        return Absence(node, since=-math.inf, is_declared_lost=lost)
 
-    if now - node_entry.heard >= ABSENT * job.spec.restart.lease_s:
+    if now - node_entry.reported_at >= ABSENT * job.spec.restart.lease_s:
         # Remember this for `_witness`: once the node is back, it cannot vouch for the time until now.
         node_entry.absent_at = now
-    elif node_entry.closed is None:  # it is still connected
+    elif node_entry.disconnected_at is None:  # it is still connected
         return None
 
     # A death counts only if it is that of the agent that the job knows, and not of another start (`boot`) on that node.
-    died = node_entry.died if node_entry.boot == member.boot else None
-    # While an agent is stalled, its shim may have `renewed` the lease.
-    return Absence(node, since=max(node_entry.heard, node_entry.renewed), died=died, lost=lost)
+    died = node_entry.found_dead_at if node_entry.boot == member.boot else None
+    # While an agent is stalled, its shim may have `lease_renewed_at` the lease.
+    return Absence(
+        node, since=max(node_entry.reported_at, node_entry.lease_renewed_at), found_dead_at=died, is_declared_lost=lost
+    )
 
 
 def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
@@ -82,8 +84,12 @@ def _witness(node_entry: NodeEntry, job: str, attempt: int) -> Witness:
     If it reported at time 100 that its last collective was 30 s ago, that is from 70 to 100. If the node was itself
     absent until 90, it is from 90 to 100.
     """
-    if not node_entry.serial:  # it has not reported on this connection yet, so the period is empty
-        return Witness(still_since=node_entry.heard, heard=node_entry.heard)
+    if not node_entry.report_serial:  # it has not reported on this connection yet, so the period is empty
+        return Witness(still_since=node_entry.reported_at, last_heard_at=node_entry.reported_at)
     # The time since any rank here last entered or left a collective. A rank that has had none does not count.
-    still_s = min((row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.coll_seq), default=math.inf)
-    return Witness(still_since=max(node_entry.heard - still_s, node_entry.absent_at), heard=node_entry.heard)
+    still_s = min(
+        (row.coll_age_s for row in node_entry.rows_of(job, attempt) if row.collectives_entered), default=math.inf
+    )
+    return Witness(
+        still_since=max(node_entry.reported_at - still_s, node_entry.absent_at), last_heard_at=node_entry.reported_at
+    )

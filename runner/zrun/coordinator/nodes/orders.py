@@ -61,12 +61,12 @@ class Link:
     def __init__(self, node: str, boot: str, opened: float = 0.0) -> None:
         self.node = node
         self.boot = boot
-        self.opened = opened
+        self.opened_at = opened
         """When the connection was opened, on the clock that leaves out the coordinator's own stalls."""
-        self.frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
+        self.outgoing_frames: asyncio.Queue[bytes | None] = asyncio.Queue(OUTBOX_FRAMES)
         self.closed_because = ""
 
-        self.configured: set[str] = set()
+        self.configured_jobs: set[str] = set()
         """Jobs whose config has been sent over this connection."""
         self.secrets_held: set[str] = set()
         """Jobs whose secrets the agent has in memory, according to its Hello."""
@@ -76,9 +76,9 @@ class Link:
         """The Kubernetes workload to which the agent's token confines it, if any."""
         self.peer_lists: PeerLists | None = None
         """Shortens orders by the peer lists that the agent already has. None if the agent does not keep them."""
-        self.reports = 0
+        self.report_count = 0
         """The number of reports received over this connection."""
-        self.reader = UpReader()
+        self.frame_decoder = UpReader()
         """Decodes the agent's frames."""
 
     def send(self, message: Down) -> None:
@@ -86,7 +86,7 @@ class Link:
         if self.closed_because:
             return
         try:
-            self.frames.put_nowait(encode(message))
+            self.outgoing_frames.put_nowait(encode(message))
         except asyncio.QueueFull:
             self.close(f"{OUTBOX_FRAMES} frames were left unread")
 
@@ -95,10 +95,10 @@ class Link:
         if self.closed_because:
             return
         self.closed_because = why
-        if self.frames.full():
-            while not self.frames.empty():
-                self.frames.get_nowait()
-        self.frames.put_nowait(None)
+        if self.outgoing_frames.full():
+            while not self.outgoing_frames.empty():
+                self.outgoing_frames.get_nowait()
+        self.outgoing_frames.put_nowait(None)
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class NodeOrders:
 
     boot: str
     serial: int = 0
-    """The version of `jobs`, which `OrderBook.give` advances with each change."""
+    """The version of `jobs`, which `OrderBook.set_order` advances with each change."""
     jobs: dict[str, JobOrder] = field(default_factory=dict)
     sent_at: float = float("-inf")
     ack_due: float = float("-inf")
@@ -115,7 +115,7 @@ class NodeOrders:
     lease_s: float = 0.0
     leased: bool = False
     """The last order sent runs an attempt under a lease."""
-    obeyed: int = 0
+    applied_serial: int = 0
     """The serial of the order that the agent has applied, according to its newest report."""
     has_reported: bool = False
     """Whether this incarnation has reported to this process. Until then, `boot` may be an outdated one."""
@@ -126,26 +126,26 @@ class OrderBook:
 
     The agent *confirms* orders:
 
-    1. A job's machine decides. `give` advances the node's `serial`, say to 5, and the node is `unconfirmed`.
-    2. `send` sends order 5. Every REPEAT_S, `due` names the node to the periodic checks, which send it again.
+    1. A job's machine decides. `set_order` advances the node's `serial`, say to 5, and the node is `unconfirmed`.
+    2. `send` sends order 5. Every REPEAT_S, `nodes_due_for_resend` names the node to the periodic checks, which send it again.
     3. The agent reports that it has `obeyed` 5, and `on_report` takes the node out of `unconfirmed`.
 
     The coordinator *acknowledges* reports, which renews the agent's lease. Every order counts as an acknowledgement.
 
-    1. After each one, `acked` sets the time of the next: 3 s later for a lease of 30 s.
+    1. After each one, `note_ack_sent` sets the time of the next: 3 s later for a lease of 30 s.
     2. At each report, `owes_ack` says whether that time has come.
-    3. If it will come before the next report, the node is noted in `owed`. `overdue` then names it at that time.
+    3. If it will come before the next report, the node is noted in `ack_deadlines`. `nodes_with_overdue_ack` then names it at that time.
     """
 
     def __init__(self, keys: PeerKeys | None = None) -> None:
         self.nodes: dict[str, NodeOrders] = {}
         self.unconfirmed: set[str] = set()
         """Nodes that have not confirmed their latest order."""
-        self.owed: dict[str, float] = {}
+        self.ack_deadlines: dict[str, float] = {}
         """Node -> deadline of an acknowledgement that cannot wait for its next report."""
         self._keys = keys or PeerKeys(secrets.token_bytes(32))
 
-    def give(self, node: str, boot: str, job: str, order: JobOrder) -> bool:
+    def set_order(self, node: str, boot: str, job: str, order: JobOrder) -> bool:
         """Set a job's order for a node and return whether anything changed.
 
         An order for a superseded agent incarnation is ignored: a job that left the node may know only the old
@@ -171,7 +171,7 @@ class OrderBook:
         known = [(node, boot, job, order) for node, boot, job, order in orders if order is not None]
         # An order's `because` is the number of the event that caused it, so the newest order is given last.
         for node, boot, job, order in sorted(known, key=lambda node_order: node_order[3].because):
-            self.give(node, boot, job, order)
+            self.set_order(node, boot, job, order)
 
     def on_report(self, node: str, boot: str, obeyed: int, reported: set[str]) -> bool:
         """Note that the agent has applied order `obeyed`, and still has the jobs `reported`.
@@ -184,7 +184,7 @@ class OrderBook:
         desired = self.nodes.get(node)
         if desired is None or desired.boot != boot:
             desired = self.nodes[node] = NodeOrders(boot)
-        desired.obeyed = obeyed
+        desired.applied_serial = obeyed
         if not desired.has_reported or obeyed > desired.serial:
             # The agent follows an order from a previous or overlapping coordinator; ours must be newer.
             desired.has_reported = True
@@ -213,37 +213,37 @@ class OrderBook:
         """Remove a node that is gone permanently."""
         self.nodes.pop(node, None)
         self.unconfirmed.discard(node)
-        self.owed.pop(node, None)
+        self.ack_deadlines.pop(node, None)
 
-    def released(self, job: str) -> bool:
+    def is_job_released(self, job: str) -> bool:
         """Return whether no node has an order for this job."""
         return not any(job in desired.jobs for desired in self.nodes.values())
 
-    def due(self, now: float) -> list[str]:
+    def nodes_due_for_resend(self, now: float) -> list[str]:
         """Return the nodes whose order must be resent."""
         return [node for node in self.unconfirmed if now - self.nodes[node].sent_at >= REPEAT_S]
 
     def owes_ack(self, node: str, now: float) -> bool:
         """Return whether to acknowledge the node's report now.
 
-        If the acknowledgement will instead fall due before the next report can be expected, it is noted in `owed`.
+        If the acknowledgement will instead fall due before the next report can be expected, it is noted in `ack_deadlines`.
         """
         desired = self.nodes[node]
         if now >= desired.ack_due:
             return True
         if desired.ack_due < now + REPORT_S:
-            self.owed[node] = desired.ack_due
+            self.ack_deadlines[node] = desired.ack_due
         return False
 
-    def acked(self, node: str, now: float) -> None:
+    def note_ack_sent(self, node: str, now: float) -> None:
         """Note that an acknowledgement was sent, and set the time of the next one."""
         desired = self.nodes[node]
         desired.ack_due = now + (ACK_LEASE * desired.lease_s if desired.leased else ACK_IDLE_S)
-        self.owed.pop(node, None)
+        self.ack_deadlines.pop(node, None)
 
-    def overdue(self, now: float) -> list[str]:
+    def nodes_with_overdue_ack(self, now: float) -> list[str]:
         """Return the nodes whose acknowledgement is overdue."""
-        return [node for node, due in self.owed.items() if now >= due]
+        return [node for node, due in self.ack_deadlines.items() if now >= due]
 
     def order(self, node: str, boot: str, acked: int, lease_s: float) -> Order | None:
         """Build the node's order frame, or None if its orders target another agent incarnation.
@@ -262,11 +262,13 @@ class OrderBook:
         if order is None:
             return
 
-        new_configs = [config for config in configs if config.job in order.jobs and config.job not in link.configured]
+        new_configs = [
+            config for config in configs if config.job in order.jobs and config.job not in link.configured_jobs
+        ]
         if new_configs:
-            link.configured |= {config.job for config in new_configs}
+            link.configured_jobs |= {config.job for config in new_configs}
             link.send(JobConfigs(new_configs))
-        link.send(link.peer_lists.shorten(order) if link.peer_lists else order)
+        link.send(link.peer_lists.omit_unchanged(order) if link.peer_lists else order)
 
         desired = self.nodes[link.node]
         desired.sent_at = now
@@ -276,4 +278,4 @@ class OrderBook:
             or (desired.leased and job_order.ending is not None)  # the lease applies until the ranks are stopping
             for job_order in order.jobs.values()
         )
-        self.acked(link.node, now)
+        self.note_ack_sent(link.node, now)

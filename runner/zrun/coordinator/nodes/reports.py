@@ -25,7 +25,7 @@ from zrun.decisions.events import (
     SaveFailed,
     ScriptSaved,
 )
-from zrun.wire.metrics import is_news, with_course
+from zrun.wire.metrics import is_worth_reporting, with_course
 from zrun.wire.report import MAX_FILES, Doing, JobReport
 from zrun.wire.risks import should_add
 
@@ -79,7 +79,7 @@ def _first_failure_age(node_entry: NodeEntry, report: JobReport) -> float | None
 
 def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, devices: tuple[int, ...] | None) -> NodeHeard:
     """Describe the node's state for the job's machine. Texts and lists are cut short, as the event is journaled."""
-    ranks, step = node_entry.done_of(job, report.attempt) if report.attempt else (0, 0)
+    ranks, step = node_entry.rank_count_and_step(job, report.attempt) if report.attempt else (0, 0)
     return NodeHeard(
         node=node_entry.node,
         boot=node_entry.boot,
@@ -190,7 +190,7 @@ def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
     known = summary.bad_losses.get(report.attempt)
     events: list[Event] = []
     for loss in report.bad_losses:
-        if is_news(loss, known):
+        if is_worth_reporting(loss, known):
             known = loss
             events.append(BadLossReported(report.attempt, loss))
 

@@ -11,7 +11,7 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.events import RollCalled
 from zrun.decisions.hang.mismatches import describe_mismatch
 from zrun.decisions.hang.paths import find_paths
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import is_refused_by_ddp
 from zrun.wire.report import JobReport
 
@@ -29,7 +29,9 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
     collective has reported its standings. The caller tries again with later reports.
     """
     node_entries = [table.nodes[node] for node in nodes if node in table.nodes]
-    standings = {rank: positions for entry in node_entries for rank, positions in entry.standings(job).items()}
+    standings = {
+        rank: positions for entry in node_entries for rank, positions in entry.collective_positions(job).items()
+    }
     mismatch = describe_mismatch(standings)
 
     ddp_has_raised = False
@@ -38,7 +40,7 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
         with suppress(AttributeError, KeyError, TypeError, ValueError):  # the wire does not check these fields
             failure = Failure.from_dict(fields)
             ddp_has_raised |= is_refused_by_ddp(failure)
-            may_follow_early_exit |= weigh(failure) in {Weight.EARLY, Weight.ECHO}
+            may_follow_early_exit |= root_cause_weight(failure) in {Weight.EARLY, Weight.ECHO}
     if not (mismatch or ddp_has_raised or may_follow_early_exit):
         return []
 
@@ -51,9 +53,10 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
                 nodes_of_finished_ranks[row.rank] = entry.node
 
     if not mismatch:
-        # `coll_seq` is 0 until a rank's first collective, so such a rank has no standings to wait for.
+        # `collectives_entered` is 0 until a rank's first collective, so such a rank has no standings to wait for.
         have_all_reported = all(
-            rank in standings or rank in nodes_of_finished_ranks or not row.coll_seq for rank, row in heartbeats.items()
+            rank in standings or rank in nodes_of_finished_ranks or not row.collectives_entered
+            for rank, row in heartbeats.items()
         )
         has_explanation = bool(nodes_of_finished_ranks) or ddp_has_raised
         if not (have_all_reported and has_explanation):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from zrun.core.ipc.group_position import GroupPosition, unpack_positions
 from zrun.core.ipc.rows import ROW, RankRow, count_completed, unpack_rows
 from zrun.decisions.views.ranks import NodeRows, Pace, pace
-from zrun.wire.beats import join, rows_in, unpack
+from zrun.wire.beats import apply_beat, rows_in, unpack
 from zrun.wire.report import JobReport, NodeReport, Vitals
 from zrun.wire.usage import NodeUsage
 
@@ -37,31 +37,31 @@ class NodeEntry:
     boot: str
 
     # Contact with the agent.
-    heard: float
+    reported_at: float
     """When the latest report arrived, on the *silence clock*, which leaves out the coordinator's own stalls."""
-    came: float
+    reported_at_machine_time: float
     """The same moment on the *machine clock*, which the jobs' state machines use."""
     connected: bool = True
-    silent: bool = False
+    is_declared_silent: bool = False
     """Whether the node has been declared silent. Its next report resets this."""
-    closed: float | None = None
+    disconnected_at: float | None = None
     """When its connection ended, on the silence clock; None while it is connected."""
-    closed_because: str = ""
+    disconnect_reason: str = ""
 
     # The health of the node and its agent.
-    unfit: str = ""
+    health_problem: str = ""
     """The node's health problem, independent of any job."""
-    off_since: float = math.inf
+    clock_skewed_since: float = math.inf
     """When its clock skew was first seen, on the silence clock."""
-    renewed: float = -math.inf
+    lease_renewed_at: float = -math.inf
     """When a shim last renewed the lease for its stalled agent, on the silence clock."""
     absent_at: float = -math.inf
     """When it was last found out of contact, on the silence clock. What its ranks did until then is unknown."""
-    died: float | None = None
+    found_dead_at: float | None = None
     """When this incarnation was found to be dead, on the silence clock."""
 
     # The reports.
-    serial: int = 0
+    report_serial: int = 0
     """Serial of the latest report; 0 if there is none."""
     _report: NodeReport | None = None
     _beat: bytes | None = None
@@ -74,7 +74,7 @@ class NodeEntry:
 
     # Storing what arrives
 
-    def take(self, report: NodeReport | None) -> None:
+    def replace_report(self, report: NodeReport | None) -> None:
         """Replace the report, or invalidate it with None. Keep the old rows, in case no later report has any."""
         if self.report is not None:
             for job, job_report in self.report.jobs.items():
@@ -84,17 +84,17 @@ class NodeEntry:
         self._report = report
         self._beat = None
         self._cache = None
-        self.serial = report.serial if report is not None else 0
+        self.report_serial = report.serial if report is not None else 0
 
     def take_beat(self, serial: int, beat: bytes) -> None:
         """Store a beat in place of the previous one."""
-        self.serial = serial
+        self.report_serial = serial
         self._beat = beat
         self._cache = None
 
-    def reborn(self, boot: str, heard: float, came: float) -> "NodeEntry":
+    def for_restarted_agent(self, boot: str, heard: float, came: float) -> "NodeEntry":
         """Return an entry for the agent's next incarnation, preserving the last rank rows."""
-        self.take(None)
+        self.replace_report(None)
         return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last_with_rows=self._last_with_rows)
 
     # Reading the latest report
@@ -109,7 +109,7 @@ class NodeEntry:
         # the merged report goes only into the cache, which a newer report or beat discards.
         cache = self._row_cache()
         if cache.report is None and self._beat is not None and self._report is not None:
-            cache.report = join(self._report, unpack(self._beat))
+            cache.report = apply_beat(self._report, unpack(self._beat))
         return cache.report or self._report
 
     def _row_cache(self) -> RowCache:
@@ -135,7 +135,7 @@ class NodeEntry:
             return {}
         return {int(rank): name for rank, name in job_report.phase_names.items() if rank.isdecimal()}
 
-    def standings(self, job: str) -> dict[int, list[GroupPosition]]:
+    def collective_positions(self, job: str) -> dict[int, list[GroupPosition]]:
         """Return the collective positions of stalled ranks, skipping malformed entries."""
         job_report = self.job(job)
         if job_report is None:
@@ -149,7 +149,7 @@ class NodeEntry:
 
     # The ranks' progress. A job's rows arrive packed into one *block* of bytes.
 
-    def block(self, job: str, attempt: int) -> bytes:
+    def packed_rows(self, job: str, attempt: int) -> bytes:
         """Return this attempt's packed rows, from the beat if it has any. Empty if the node reports another attempt."""
         job_report = self._report.jobs.get(job) if self._report is not None else None
         if job_report is None or job_report.attempt != attempt:
@@ -161,40 +161,40 @@ class NodeEntry:
         """Return this attempt's rows; empty if the node reports another attempt or malformed rows."""
         cache = self._row_cache().rows
         if (job, attempt) not in cache:
-            cache[job, attempt] = _unpacked(self.block(job, attempt))
+            cache[job, attempt] = _unpacked(self.packed_rows(job, attempt))
         return cache[job, attempt]
 
-    def done_of(self, job: str, attempt: int) -> tuple[int, int]:
+    def rank_count_and_step(self, job: str, attempt: int) -> tuple[int, int]:
         """How many ranks of this attempt are here, and the newest step that all of them have completed."""
         cache = self._row_cache().done
         if (job, attempt) not in cache:
-            cache[job, attempt] = count_completed(self.block(job, attempt))
+            cache[job, attempt] = count_completed(self.packed_rows(job, attempt))
         return cache[job, attempt]
 
-    def completed_of(self, job: str, attempt: int) -> int | None:
+    def completed_step_of(self, job: str, attempt: int) -> int | None:
         """Return the newest step completed by all local ranks (0 for none), or None if there are no rows."""
-        ranks, done = self.done_of(job, attempt)
+        ranks, done = self.rank_count_and_step(job, attempt)
         return done if ranks else None
 
     def pace_of(self, job: str, attempt: int) -> Pace | None:
         """Return the local ranks' pace in this attempt, or None if there are no rows."""
         cache = self._row_cache().paces
         if (job, attempt) not in cache:
-            block = self.block(job, attempt)
+            block = self.packed_rows(job, attempt)
             has_whole_rows = block and len(block) % ROW.size == 0
             cache[job, attempt] = pace([NodeRows(self.node, block)]) if has_whole_rows else None
         return cache[job, attempt]
 
     # Finished jobs. A report has no rows once the ranks have gone, so the last one that had some is kept for display.
 
-    def last(self, job: str) -> JobReport | None:
+    def last_report_with_rows(self, job: str) -> JobReport | None:
         """Return the latest report on this job that had rows."""
         job_report = self.job(job)
         return job_report if job_report is not None and job_report.rows else self._last_with_rows.get(job)
 
     def last_rows(self, job: str, attempt: int) -> list[RankRow]:
         """Return this attempt's rows from the latest report that had any."""
-        last = self.last(job)
+        last = self.last_report_with_rows(job)
         return _unpacked(last.rows) if last is not None and last.attempt == attempt else []
 
     def reported_jobs(self) -> set[str]:
@@ -221,24 +221,24 @@ class NodeTable:
         `heard` is its time of arrival on the silence clock, and `came` is the same moment on the machine clock.
         """
         node_entry = self.nodes.get(report.node)
-        if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.serial:
+        if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.report_serial:
             return None
-        node_entry.take(report)
-        node_entry.heard = heard
-        node_entry.came = came
-        node_entry.silent = False
+        node_entry.replace_report(report)
+        node_entry.reported_at = heard
+        node_entry.reported_at_machine_time = came
+        node_entry.is_declared_silent = False
         return node_entry
 
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
-        """Like `take`, but for a beat."""
+        """Like `replace_report`, but for a beat."""
         node_entry = self.nodes.get(node)
         # A beat needs a full report to update, so the node's serial must not be 0. It must also be newer.
-        if node_entry is None or not 0 < node_entry.serial < serial:
+        if node_entry is None or not 0 < node_entry.report_serial < serial:
             return None
         node_entry.take_beat(serial, beat)
-        node_entry.heard = heard
-        node_entry.came = came
-        node_entry.silent = False
+        node_entry.reported_at = heard
+        node_entry.reported_at_machine_time = came
+        node_entry.is_declared_silent = False
         return node_entry
 
     def rows(self, job: str, attempt: int, nodes: Iterable[str]) -> dict[str, list[RankRow]] | None:
@@ -252,17 +252,17 @@ class NodeTable:
             rows_by_node[node] = rows
         return rows_by_node or None
 
-    def completed(self, job: str, attempt: int, nodes: Iterable[str]) -> int | None:
+    def completed_step(self, job: str, attempt: int, nodes: Iterable[str]) -> int | None:
         """Return the newest step completed by all ranks, or None unless all nodes have reported this attempt."""
         node_entries = [self.nodes.get(node) for node in nodes]
         blocks = [
-            NodeRows(node_entry.node, node_entry.block(job, attempt))
+            NodeRows(node_entry.node, node_entry.packed_rows(job, attempt))
             for node_entry in node_entries
             if node_entry is not None
         ]
         if len(blocks) < len(node_entries) or not all(block.count for block in blocks):
             return None
-        return pace(blocks).completed
+        return pace(blocks).completed_step
 
 
 def _unpacked(block: bytes) -> list[RankRow]:

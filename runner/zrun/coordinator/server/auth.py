@@ -139,7 +139,7 @@ class AuthMiddleware:
             return grant, False
 
         # Other services on this host share the cookie header; their malformed cookies must not hide ours.
-        cookie = cookie_parser("; ".join(headers.getlist("cookie"))).get(self._keys.cookie)
+        cookie = cookie_parser("; ".join(headers.getlist("cookie"))).get(self._keys.cookie_name)
         session = self._keys.of_session(cookie, self._wall()) if cookie is not None else None
         return session, session is not None
 

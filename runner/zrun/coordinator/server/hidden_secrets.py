@@ -40,7 +40,7 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
             else:
                 redactor = _redactor(secrets())
                 text = message.get("body", b"").decode()
-                if redactor.finds(text):
+                if redactor.finds_secret_in(text):
                     message["body"] = _STRING.sub(lambda string: _hide(string, redactor), text).encode()
             await send(message)
 

@@ -98,7 +98,7 @@ class Listener:
         scheme = "http" if self._certificate is None else "https"
         return f"{scheme}://{_url_host(self.host, self.aliases)}:{self._socket.getsockname()[1]}"
 
-    def server(self, app: ASGIApp) -> "Server":
+    def create_server(self, app: ASGIApp) -> "Server":
         """Return a server for `app` on this socket. This also raises the process's limit of open files."""
         # No pings from here: agents report every second and ping for themselves, and ten thousand timers cost more
         # than the reports do.
@@ -160,7 +160,7 @@ class Server(uvicorn.Server):
 
     def __init__(self, config: uvicorn.Config, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(config)
-        self.up = asyncio.Event()
+        self.ready_event = asyncio.Event()
         """Is set once the server accepts connections."""
         self._listening = listening
         self._tls = tls
@@ -172,7 +172,7 @@ class Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         self.config.ssl = self._tls  # older versions of uvicorn have no option for a context
         await super().startup(sockets)
-        self.up.set()
+        self.ready_event.set()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:

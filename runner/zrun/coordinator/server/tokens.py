@@ -15,7 +15,7 @@ import hashlib
 import re
 from typing import Final
 
-from zrun.core.auth.tokens import Grant, Scope, derive, is_same, read, sign
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token, is_same, read, sign
 
 SESSION_S: Final = 12 * 3600
 _SESSION: Final = "session"
@@ -37,18 +37,18 @@ class Keys:
     def replace(self, token: str) -> None:
         self._token = token
         # Cookies are shared between the ports of a host, so each coordinator needs its own cookie name.
-        self.cookie = f"zrun-{hashlib.sha256(b'name' + token.encode()).hexdigest()[:8]}"
+        self.cookie_name = f"zrun-{hashlib.sha256(b'name' + token.encode()).hexdigest()[:8]}"
 
     def of_token(self, token: str, now: float) -> Grant | None:
         """Return what a token grants at Unix time `now`, or None if it is invalid."""
         return Grant(Scope.ADMIN) if is_same(token, self._token) else read(self._token, token, now)
 
-    def signed(self, body: str) -> str:
+    def sign_node_credential(self, body: str) -> str:
         """Return a node's credential: `body` with a signature that is valid until the admin token changes."""
         return sign(self._token, "node", body)
 
     def is_signed(self, token: str) -> bool:
-        return is_same(token, self.signed(token.rpartition(".")[0]))
+        return is_same(token, self.sign_node_credential(token.rpartition(".")[0]))
 
     def of_session(self, token: str, now: float) -> Grant | None:
         return read(self._token, token, now, _SESSION)
@@ -59,7 +59,7 @@ class Keys:
         if grant is None or grant.scope not in _DASHBOARD_SCOPES:
             return None
         until = int(now) + SESSION_S
-        return derive(self._token, Grant(grant.scope, "", min(until, grant.until or until)), _SESSION)
+        return derive_scoped_token(self._token, Grant(grant.scope, "", min(until, grant.expires_at or until)), _SESSION)
 
 
 def is_agent_request(kind: str, method: str, path: str) -> bool:

@@ -33,11 +33,11 @@ class Scope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A token's permissions. An empty `job` means all jobs. `until` is the expiry in Unix seconds, or 0 for none."""
+    """A token's permissions. An empty `job` means all jobs. `expires_at` is the expiry in Unix seconds, or 0 for none."""
 
     scope: Scope
     job: str = ""
-    until: int = 0
+    expires_at: int = 0
 
 
 def is_same(given: str, token: str) -> bool:
@@ -51,9 +51,9 @@ def sign(token: str, purpose: str, message: str) -> str:
     return f"{message}.{hmac.new(key, message.encode('utf-8', 'replace'), hashlib.sha256).hexdigest()}"
 
 
-def derive(token: str, wanted: Grant, purpose: str = "token") -> str:
+def derive_scoped_token(token: str, wanted: Grant, purpose: str = "token") -> str:
     """Return a scoped token such as `viewer.any.0.SIGNATURE`."""
-    return sign(token, purpose, f"{wanted.scope}.{wanted.job or ANY_JOB}.{wanted.until}")
+    return sign(token, purpose, f"{wanted.scope}.{wanted.job or ANY_JOB}.{wanted.expires_at}")
 
 
 def read(token: str, given: str, now: float, purpose: str = "token") -> Grant | None:
@@ -66,8 +66,8 @@ def read(token: str, given: str, now: float, purpose: str = "token") -> Grant | 
         return None
 
     grant = Grant(Scope(scope), "" if job == ANY_JOB else job, int(until))
-    is_genuine = is_same(given, derive(token, grant, purpose))
-    has_expired = 0 < grant.until <= now
+    is_genuine = is_same(given, derive_scoped_token(token, grant, purpose))
+    has_expired = 0 < grant.expires_at <= now
     if not is_genuine or has_expired:
         return None
     return grant

@@ -59,7 +59,7 @@ class BatchId:
         return cls(int(match[1]), int(match[2]), int(match[3], 16))
 
 
-def names_content(batch: str) -> bool:
+def is_content_id(batch: str) -> bool:
     """Whether the batch was only observed, so that zrun can neither skip nor replay it."""
     return _CONTENT_TEXT.fullmatch(batch) is not None
 
@@ -69,7 +69,7 @@ def any_batch_at(ordinal: int) -> str:
     return f"s{ordinal:06d}"
 
 
-def names_ordinal(batch: str) -> bool:
+def is_ordinal_id(batch: str) -> bool:
     """Whether the id has the form `s001840`. Under Trainer or Lightning, that names a whole step to skip."""
     return _ANY.fullmatch(batch) is not None
 

@@ -33,7 +33,7 @@ _BUILD_S: Final = 20.0
 
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
-    original = without(given)
+    original = without_injected_paths(given)
     if "ld-preload" not in folder.context().disable_hooks and (library := _library()):
         added = {"LD_PRELOAD": _join(original.get("LD_PRELOAD"), str(library))}
     else:
@@ -41,7 +41,7 @@ def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]
     return added | {env.COMMAND_DIR: str(folder.path)}
 
 
-def without(given: Mapping[str, str]) -> dict[str, str]:
+def without_injected_paths(given: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the entries that `variables` and the library have added."""
     original = dict(given)
     for name in {"LD_PRELOAD", "PYTHONPATH"} & original.keys():

@@ -48,8 +48,8 @@ _POLL_S: Final = 0.02
 
 def await_launches(folder: CommandFolder) -> None:
     """Wait for the jobs below the command, and for launchers that it has left running in the background."""
-    # `ended()` has an exit status once the command is to end. A launcher that has no job yet is then not awaited.
-    while folder.running() or (folder.ended() is None and is_launching()):
+    # `requested_exit_status()` has an exit status once the command is to end. A launcher that has no job yet is then not awaited.
+    while folder.running_takeovers() or (folder.requested_exit_status() is None and is_launching()):
         time.sleep(_POLL_S)
 
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead
-from zrun.core.batches.batch_id import names_content
+from zrun.core.batches.batch_id import is_content_id
 from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.device_errors import (
@@ -21,7 +21,7 @@ from zrun.core.diagnosis.device_errors import (
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.growth import Growth
 from zrun.core.diagnosis.measurements import Measurements
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 
 
 class FailureKind(StrEnum):
@@ -161,7 +161,7 @@ class Failure:
         return uncaught_message(self.last_lines) if aborted else ""
 
     @property
-    def step_range(self) -> tuple[int, int] | None:
+    def device_error_steps(self) -> tuple[int, int] | None:
         """For an asynchronous device error, the first and last step whose kernels can have caused it."""
         if self.code != ErrorCode.DEVICE_ERROR or not self.step:
             return None
@@ -178,12 +178,12 @@ class Failure:
         if self.growth is not None:
             return False
         # A device error points to this batch only if no earlier step's kernels can have caused it.
-        if self.step_range is not None:
-            return self.step_range[0] == self.step
+        if self.device_error_steps is not None:
+            return self.device_error_steps[0] == self.step
         return self.code not in DEVICE_CODES and self.code != ErrorCode.RESUME_RISK
 
     def to_dict(self) -> dict[str, Any]:
-        value: dict[str, Any] = encodable(asdict(self))
+        value: dict[str, Any] = escape_surrogates(asdict(self))
         return value
 
     @classmethod
@@ -235,7 +235,7 @@ class Failure:
         return f"{subject}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
 
     def _describe_step(self) -> str | None:
-        first, last = self.step_range or (0, 0)
+        first, last = self.device_error_steps or (0, 0)
         if first != last:
             return f"one of steps {first}-{last}"
         if self.after_step:
@@ -245,7 +245,7 @@ class Failure:
     def _describe_batch(self) -> str | None:
         """Name the batch, unless it is left over from a completed step. An evaluation's own batch is named."""
         # An evaluation's own batch is recognized by its id, which is derived from its content.
-        is_evaluated = self.phase == "eval" and names_content(self.batch or "")
+        is_evaluated = self.phase == "eval" and is_content_id(self.batch or "")
         if not self.batch or (self.after_step and not is_evaluated):
             return None
         return f"batch {self.batch}"

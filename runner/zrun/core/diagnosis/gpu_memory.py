@@ -48,7 +48,7 @@ class GpuFigures:
     """Reserved by torch, but not allocated."""
     own: int | None = None
     """All that the process holds, according to the driver. In a container, torch cannot find that."""
-    allowed: int | None = None
+    process_limit_bytes: int | None = None
     """The limit that the process has set itself, if any."""
 
     @property
@@ -56,7 +56,7 @@ class GpuFigures:
         return self.allocated + self.requested
 
     @property
-    def others(self) -> int:
+    def other_processes_bytes(self) -> int:
         """What other processes hold, at least."""
         own = self.own or (self.allocated + self.cached + _CONTEXT_BYTES)
         return max(0, self.total - self.free - own)
@@ -91,7 +91,7 @@ def parse_figures(message: str) -> GpuFigures | None:
         allocated=allocated,
         cached=cached,
         own=find("this process has {}"),
-        allowed=find("{} allowed;"),
+        process_limit_bytes=find("{} allowed;"),
     )
 
 
@@ -107,9 +107,9 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
         FRAGMENTATION    torch's cache holds 4 GiB or more, and the request would fit if that were in one piece
         FRACTION         the GPU has room, but `set_per_process_memory_fraction` forbids its use
     """
-    capacity = min(figures.total, figures.allowed or figures.total)
+    capacity = min(figures.total, figures.process_limit_bytes or figures.total)
     if steps is not None:
-        early_room = capacity - figures.others - steps["early_peak"]
+        early_room = capacity - figures.other_processes_bytes - steps["early_peak"]
         growth = steps["resting"] - steps["early_resting"]
         if growth >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * early_room):
             return {Filler.GROWTH}
@@ -121,8 +121,10 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
     if steps is not None and figures.needed > steps["peak"]:
         fillers.add(Filler.LARGER_STEP)
 
-    fits_without_others = figures.free < figures.requested <= figures.free + figures.cached + figures.others
-    if fits_without_others and figures.others >= _OTHERS_SHARE * figures.total:
+    fits_without_others = (
+        figures.free < figures.requested <= figures.free + figures.cached + figures.other_processes_bytes
+    )
+    if fits_without_others and figures.other_processes_bytes >= _OTHERS_SHARE * figures.total:
         fillers.add(Filler.OTHER_PROCESS)
 
     # What torch could still get from the driver, within the process's own limit.

@@ -99,7 +99,7 @@ class Growth:
     def left_s(self) -> float:
         return self.room / self.per_s
 
-    def forecast(self) -> str:
+    def describe_forecast(self) -> str:
         """`the host memory of rank 1 (pid 7) grows by 2.0 GiB per hour, and at this rate reaches the limit of …`."""
         if self.left_s < 1:  # the job may have failed by the time that this is shown
             return f"{self._subject()} has grown by {self._rate()}, and is at or near {self._limit()}"
@@ -108,7 +108,7 @@ class Growth:
             f"in about {format_duration(self.left_s)}"
         )
 
-    def history(self) -> str:
+    def describe_history(self) -> str:
         """`the host memory of rank 1 (pid 7) grew by 2.0 GiB per hour for 5h 10m, up to the limit of …`."""
         how_far = "up to" if self.exhausted else "towards"
         return (

@@ -46,7 +46,7 @@ class UserCode:
     is_torch: Callable[[str], bool] = _is_torch_on_disk
     """Tells whether a folder named torch outside site-packages is torch itself, as after a build from source."""
 
-    def has(self, file: str) -> bool:
+    def is_user_file(self, file: str) -> bool:
         """Whether `file` is user code.
 
         Between a user directory and the standard library, the longer match wins. Unknown paths count as user code.
@@ -65,14 +65,14 @@ class UserCode:
 
     def innermost(self, frames: Sequence[tuple[str, int]]) -> tuple[str, int] | None:
         """Return the innermost user frame of `frames`, which are ordered outermost first."""
-        return next((frame for frame in reversed(frames) if self.has(frame[0])), None)
+        return next((frame for frame in reversed(frames) if self.is_user_file(frame[0])), None)
 
     def in_stack(self, text: str) -> tuple[str, int] | None:
         """Return the innermost user frame in a faulthandler or py-spy dump.
 
         Uses the thread that had a fatal error, if any, or else the main thread.
         """
-        return next((frame for frame in frames_in(text) if self.has(frame[0])), None)
+        return next((frame for frame in frames_in(text) if self.is_user_file(frame[0])), None)
 
     def library_call(self, frames: Iterable[tuple[str, str]], *, in_torch: bool = False) -> str | None:
         """Return the innermost function of an installed package below the user's code, as `package.module.function`.
@@ -81,7 +81,7 @@ class UserCode:
         of it usually says enough.
         """
         passed_over = {"zrun"} if in_torch else {"zrun", "torch"}
-        for file, function in takewhile(lambda frame: not self.has(frame[0]), frames):
+        for file, function in takewhile(lambda frame: not self.is_user_file(frame[0]), frames):
             module = self._installed_module(file)
             if module and module[0] not in passed_over and function.isidentifier():
                 return ".".join([*module, function])

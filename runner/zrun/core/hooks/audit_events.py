@@ -15,12 +15,12 @@ def listen(event: str, listener: Listener) -> Callable[[], None]:
     if not _audit_listeners:
         sys.addaudithook(_dispatch)  # just one: a hook slows down every audited operation, and cannot be removed
     listeners = _audit_listeners.setdefault(event, [])
-    hidden_listener = dynamo.hidden(listener)
+    hidden_listener = dynamo.hide_from_compiler(listener)
     listeners.append(hidden_listener)
     return lambda: listeners.remove(hidden_listener)
 
 
-@dynamo.skipped
+@dynamo.never_compile_frame
 def _dispatch(event: str, args: tuple[Any, ...]) -> None:
     if _audit_listeners and event in _audit_listeners:  # Python sets the global to None while it exits
         for listener in _audit_listeners[event]:

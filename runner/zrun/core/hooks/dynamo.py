@@ -11,8 +11,8 @@ Until `connect` has found torch, nothing can be compiled and these functions onl
 
 `torch.compiler.disable` would be simpler, but it breaks the graph and imports Dynamo.
 
-The tools are `skipped` for a single frame, `hidden` for a callback of zrun's, and
-`wrap` and `observed` for a hook around a library's function.
+The tools are `never_compile_frame` for a single frame, `hide_from_compiler` for a callback of zrun's, and
+`wrap` and `wrap_with_observer` for a hook around a library's function.
 """
 
 import functools
@@ -46,7 +46,7 @@ _swap_callback: Callable[[Any], Any] = _nothing
 """Sets Dynamo's callback for new frames, and returns the previous one. None turns Dynamo off."""
 _skip_code: Callable[[CodeType], None] = _nothing
 _skipped: set[CodeType] = set()
-"""The code of all `skipped` functions, so that `connect` can mark those that were defined before torch's import."""
+"""The code of all `never_compile_frame` functions, so that `connect` can mark those that were defined before torch's import."""
 
 
 def connect() -> None:
@@ -71,7 +71,7 @@ def connect() -> None:
     is_tracing = torch.compiler.is_dynamo_compiling
 
 
-def skipped(function: _F) -> _F:
+def never_compile_frame(function: _F) -> _F:
     """Never compile this function's own frame. Dynamo may still trace calls to it, and compile what it calls."""
     if function.__code__ not in _skipped:
         _skipped.add(function.__code__)
@@ -79,10 +79,10 @@ def skipped(function: _F) -> _F:
     return function
 
 
-def hidden(function: Callable[..., Any]) -> Callable[..., Any]:
+def hide_from_compiler(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that calls `function` out of Dynamo's sight, and does nothing in traced code."""
 
-    @skipped
+    @never_compile_frame
     def call(*args: Any, **kwargs: Any) -> Any:
         if is_tracing():
             return None
@@ -99,7 +99,7 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
     """Return a function that looks like `original` and calls `around(original, ...)`. Dynamo sees only `original`."""
 
     @functools.wraps(original)
-    @skipped
+    @never_compile_frame
     def hooked(*args: Any, **kwargs: Any) -> Any:
         if is_tracing():
             return original(*args, **kwargs)
@@ -115,7 +115,7 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
     return hooked
 
 
-def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard) -> Callable[..., Any]:
+def wrap_with_observer(original: Callable[..., Any], observer: Observer, guard: ErrorGuard) -> Callable[..., Any]:
     """Return a function that calls `original` exactly once, and lets `observer` look on.
 
     The observer gets the call's arguments. A plain function runs before the call and returns None. A generator runs up
@@ -125,7 +125,7 @@ def observed(original: Callable[..., Any], observer: Observer, guard: ErrorGuard
     """
 
     @functools.wraps(original)
-    @skipped
+    @never_compile_frame
     def hooked(*args: Any, **kwargs: Any) -> Any:
         if is_tracing() or guard.disabled:
             return original(*args, **kwargs)

@@ -13,11 +13,11 @@ assignment to a global variable each time the graph has run. So a compiled step 
 
 This has three consequences in compiled code:
 
-- Listeners run at the end of the graph, even those for the start of a step. See `is_late`.
+- Listeners run at the end of the graph, even those for the start of a step. See `may_notify_after_update`.
 - Of several steps in one graph, they see the last.
 - A listener's exception, which a finalizer cannot raise, waits in `_errors` for the next hook.
 
-`dynamo.skipped` keeps Dynamo from compiling a function by itself, and `dynamo.hidden` turns Dynamo off inside it.
+`dynamo.never_compile_frame` keeps Dynamo from compiling a function by itself, and `dynamo.hide_from_compiler` turns Dynamo off inside it.
 """
 
 from collections.abc import Callable
@@ -42,7 +42,7 @@ With `optimizer.step(closure=...)`, forward and backward run inside the step, so
 _listeners: dict[str, list[Listener]] = {_AFTER_CLOSURE: []}
 """BEFORE_STEP and AFTER_STEP become keys with their first listener, when their hook is registered with torch."""
 _diversion: list[Callable[[str, object], object]] = []
-"""Holds the function that was given to `divert`, if any."""
+"""Holds the function that was given to `set_step_interceptor`, if any."""
 
 
 def listen(
@@ -62,7 +62,7 @@ def listen(
     return lambda: listeners.remove(listener)
 
 
-def divert(take: Callable[[str, object], object] | None) -> None:
+def set_step_interceptor(take: Callable[[str, object], object] | None) -> None:
     """From now on, skip the listeners whenever `take(side, optimizer)` returns True. None ends that.
 
     This is for the capture of a CUDA graph, in which a step is only recorded and updates nothing.
@@ -70,7 +70,7 @@ def divert(take: Callable[[str, object], object] | None) -> None:
     _diversion[:] = [] if take is None else [take]
 
 
-def is_late(optimizer: object) -> bool:
+def may_notify_after_update(optimizer: object) -> bool:
     """Whether the listeners for the start of this optimizer's step may run after its update.
 
     That happens if the hook and the update are compiled into one graph. Most of torch's own optimizers avoid it,
@@ -85,7 +85,7 @@ def is_late(optimizer: object) -> bool:
     return not hasattr(step, "__wrapped__")
 
 
-@dynamo.skipped
+@dynamo.never_compile_frame
 def _before_step(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     global _before  # noqa: PLW0603 - see above
     if _errors:
@@ -103,7 +103,7 @@ def _before_step(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any
     return None
 
 
-@dynamo.hidden
+@dynamo.hide_from_compiler
 def _then_notify(closure: Callable[..., Any], optimizer: object) -> Callable[..., Any]:
     """Wrap a step's closure, so that the listeners that wait for it are called when it returns."""
 
@@ -115,7 +115,7 @@ def _then_notify(closure: Callable[..., Any], optimizer: object) -> Callable[...
     return dynamo.wrap(closure, around)
 
 
-@dynamo.skipped
+@dynamo.never_compile_frame
 def _after_step(optimizer: object, *_: object) -> None:
     global _after  # noqa: PLW0603 - see above
     if _errors:
@@ -126,7 +126,7 @@ def _after_step(optimizer: object, *_: object) -> None:
         notify(AFTER_STEP, optimizer)
 
 
-@dynamo.hidden
+@dynamo.hide_from_compiler
 def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> None:
     """Call the listeners of one side."""
     if _diversion and any(take(side, optimizer) for take in _diversion):
@@ -157,7 +157,7 @@ class _Trigger:
         self._name = _VARIABLES[side]
         self._variables = globals()
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def __del__(self) -> None:
         optimizer = self._variables.get(self._name)
         # A trigger is also freed when the interpreter shuts down. The global then holds no optimizer.
@@ -165,7 +165,7 @@ class _Trigger:
             _after_graph(self._side, optimizer)
 
 
-@dynamo.hidden
+@dynamo.hide_from_compiler
 def _after_graph(side: str, optimizer: object) -> None:
     """Put a new trigger in place for the next step, and call the listeners."""
     globals()[_VARIABLES[side]] = _Trigger(side)

@@ -191,17 +191,17 @@ class Patches:
                 batch, error = yield
                 ...
         """
-        wrap_guarded = partial(dynamo.observed, guard=guard)
+        wrap_guarded = partial(dynamo.wrap_with_observer, guard=guard)
         make_wrapper = partial(wrap_once, wrap_guarded, observer)
         self._wrap(target, make_wrapper, on)
 
     def _wrap(self, target: str, make: Callable[[Any], Any], on: object) -> None:
-        """Replace the target with `make(original)`, and keep `make` so that `renew` can do that again."""
+        """Replace the target with `make(original)`, and keep `make` so that `rewrap_replaced` can do that again."""
         self.replace(target, make, on=on)
         if on is None:
             self._wrappers.append((target, make))
 
-    def renew(self, is_wanted: Callable[[str], bool]) -> None:
+    def rewrap_replaced(self, is_wanted: Callable[[str], bool]) -> None:
         """Wrap the wanted targets again if somebody else has replaced them with other functions since.
 
         The replacement may call what it has replaced, so their hooks must tolerate being nested in themselves.
@@ -249,7 +249,7 @@ class Patches:
         self._undo.append(partial(restore_attribute, owner, name, value, vars(owner).get(name, ABSENT)))
         store_attribute(owner, name, value)
 
-    def listen(self, listener: audit_events.Listener) -> None:
+    def on_audit_events(self, listener: audit_events.Listener) -> None:
         """Call `listener(event, arguments)` before each audited operation of this feature."""
         self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
 
@@ -262,7 +262,7 @@ class Patches:
     def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
         """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""
         if self.uses(target):
-            self._undo.append(getattr(on, target.rpartition(".")[2])(dynamo.hidden(hook)).remove)
+            self._undo.append(getattr(on, target.rpartition(".")[2])(dynamo.hide_from_compiler(hook)).remove)
 
     def on_remove(self, undo: Callable[[], object]) -> None:
         """Have `remove` call `undo`, for a hook that several features share."""

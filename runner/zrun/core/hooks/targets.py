@@ -65,10 +65,10 @@ class WatchedMethod:
     """
 
     def __init__(self, choose: Callable[[Any], Any], method: Any) -> None:
-        self._choose = dynamo.hidden(choose)
+        self._choose = dynamo.hide_from_compiler(choose)
         self._method = method
 
-    @dynamo.skipped
+    @dynamo.never_compile_frame
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         method = self._method.__get__(instance, owner)
         return self._choose(method) or method

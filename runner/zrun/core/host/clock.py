@@ -2,7 +2,7 @@
 
 
 class StallTolerantClock:
-    """Accumulates the intervals between ticks in `time`, in seconds.
+    """Accumulates the intervals between ticks in `elapsed_s`, in seconds.
 
     While a process is stopped or blocked, its peers' messages wait unread. Counting that time would make healthy
     peers appear to have timed out.
@@ -19,12 +19,12 @@ class StallTolerantClock:
         self._last = start
         self._max_gap_s = max_gap_s
         self._stall_counts_s = stall_counts_s
-        self.time = 0.0
+        self.elapsed_s = 0.0
 
     def tick(self, now: float) -> float:
         """Advance to the monotonic time `now` and return the seconds counted since the previous tick."""
         gap = 0.0 if self._last is None else max(now - self._last, 0.0)
         self._last = now
         counted = gap if gap <= self._max_gap_s else self._stall_counts_s
-        self.time += counted
+        self.elapsed_s += counted
         return counted

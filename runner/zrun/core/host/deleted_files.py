@@ -14,7 +14,7 @@ CHECK_S: Final = 0.5
 SLOWEST_CHECK_S: Final = 300.0
 _STDERR: Final = Path("/proc/self/fd/2")
 _BACKOFF: Final = 0.25
-"""On shared storage, the interval between checks is this share of the time since the last `hurry`."""
+"""On shared storage, the interval between checks is this share of the time since the last `reset_check_interval`."""
 
 
 class DeletionWatch:
@@ -24,7 +24,7 @@ class DeletionWatch:
     `rmtree` fail, or the `mkdir` that follows.
 
     A local disk is checked every CHECK_S. A file server must not be polled like that, so its checks slow down: to every
-    15 s after a minute, and every 5 minutes after 20. Scripts clear folders when they start or end, so `hurry` resets
+    15 s after a minute, and every 5 minutes after 20. Scripts clear folders when they start or end, so `reset_check_interval` resets
     that pace.
     """
 
@@ -38,7 +38,7 @@ class DeletionWatch:
         self._own_log = Path(str(_STDERR.readlink()).removesuffix(" (deleted)")) if _STDERR.is_symlink() else _STDERR
         """The path of stderr. It is read now, because the link follows a folder that is renamed and then deleted."""
 
-    def hurry(self) -> None:
+    def reset_check_interval(self) -> None:
         """Return to frequent checks, because the job has changed its state."""
         self._hurried_at = None
 

@@ -118,7 +118,7 @@ def prefer_huge_pages(address: int, size: int) -> None:
         _libc().madvise(ctypes.c_void_p(start), ctypes.c_size_t(address + size - start), _MADV_HUGEPAGE)
 
 
-def unavailable() -> dict[str, str]:
+def probe_rejected_calls() -> dict[str, str]:
     """Which of `pidfd` and `memfd` this kernel or sandbox rejects, each with its error message."""
     probes: dict[str, Callable[[], int]] = {
         "pidfd": lambda: _syscall(_PIDFD_OPEN, os.getpid(), 0),

@@ -100,7 +100,7 @@ def why_not_private(folder: Path) -> str:
     return f"{folder} is open to other users" if status.st_mode & 0o077 else ""
 
 
-def why_foreign(folder: Path) -> str:
+def describe_foreign_ownership(folder: Path) -> str:
     """Return which of a folder and its entries another user has created, or "" if none.
 
     It suits a folder in the user's project. Whom they let write there is their decision, as it is for their script.

@@ -231,25 +231,25 @@ class CommandFolder:
             (self.path / "dispatched").unlink()
         return is_expected
 
-    # The takeover processes, listed in running/. Whoever gets a signal that should stop their jobs calls `relay`.
+    # The takeover processes, listed in running/. Whoever gets a signal that should stop their jobs calls `relay_signal`.
 
-    def register(self, pid: int) -> None:
+    def register_takeover(self, pid: int) -> None:
         """List a takeover process as running."""
         if stat := procfs.read_stat(pid):
             (self.path / "running" / f"{pid}-{stat.started}").touch()
 
-    def running(self) -> list[Proc]:
+    def running_takeovers(self) -> list[Proc]:
         """Return the takeover processes whose jobs have not ended."""
         # An entry's name is PID-STARTED. The start time tells the process from a later one with its pid.
         listed = (Proc(*map(int, entry.name.split("-"))) for entry in procfs.list_or_empty(self.path / "running"))
         return list(filter(procfs.is_alive, listed))
 
-    def relay(self, number: int, pid: int | None = None) -> bool:
+    def relay_signal(self, number: int, pid: int | None = None) -> bool:
         """Pass a signal to each running launch, or to one. Return whether there is any.
 
         A launch gets SIGTERM only once, because a second one would cut a node's save short.
         """
-        targets = [proc for proc in self.running() if pid in (None, proc.pid)]
+        targets = [proc for proc in self.running_takeovers() if pid in (None, proc.pid)]
         for proc in targets:
             if self._claim(f"signal-{number}-{proc.pid}", repeats=number != signal.SIGTERM):
                 syscalls.send(proc.pid, number, proc.started)
@@ -277,15 +277,15 @@ class CommandFolder:
             pass  # a full disk must not keep a signal from the job
         return True
 
-    # The file `ended`. If a job is stopped or preempted, its takeover process asks the host to end the command.
+    # The file `requested_exit_status`. If a job is stopped or preempted, its takeover process asks the host to end the command.
 
-    def end(self, status: int) -> None:
+    def request_exit(self, status: int) -> None:
         """Ask the host to end the command with this exit status. The first request counts."""
         with suppress(FileExistsError):
             atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
 
-    def ended(self) -> int | None:
-        """Return the exit status that `end` has asked for, or None. The command itself may still be running."""
+    def requested_exit_status(self) -> int | None:
+        """Return the exit status that `request_exit` has asked for, or None. The command itself may still be running."""
         status = procfs.read_or_empty(self.path / "ended")
         return int(status) if status else None
 

@@ -27,7 +27,7 @@ from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 
 
 class RankEventKind(StrEnum):
@@ -260,7 +260,7 @@ class RankEventWriter:
 
     def write(self, kind: RankEventKind, **fields: Any) -> None:
         """Append one event, with the current Unix time in `at`."""
-        line = json.dumps({"kind": kind.value, "at": time.time(), **encodable(fields)}, default=str) + "\n"
+        line = json.dumps({"kind": kind.value, "at": time.time(), **escape_surrogates(fields)}, default=str) + "\n"
         try:
             if identify_file(self._fd) != self._file_identity:  # the script has closed it, and may have reused it
                 # The socket's number may be the script's by now too, so let go of the socket without closing it.
@@ -269,7 +269,7 @@ class RankEventWriter:
             os.write(self._fd, line.encode("utf-8", "backslashreplace"))
         except OSError:
             return  # a full disk must not end training; the agent sees the rank's death itself
-        self.poke()
+        self.wake_agent()
 
     def close(self) -> None:
         """Close the descriptors. A rank does not need to call this."""
@@ -283,7 +283,7 @@ class RankEventWriter:
         else:  # the script has reused the descriptors
             self._socket.detach()
 
-    def poke(self) -> None:
+    def wake_agent(self) -> None:
         """Wake the agent. If the datagram is lost, the agent's next poll finds the event."""
         if self._wake is None:
             return
@@ -312,4 +312,4 @@ class RankEventReader:
             return []
         complete_lines = data[: data.rfind(b"\n") + 1]
         self._offset += len(complete_lines)
-        return [encodable(event) for event in parse_objects(complete_lines.splitlines())]
+        return [escape_surrogates(event) for event in parse_objects(complete_lines.splitlines())]

@@ -27,23 +27,23 @@ class GroupPosition:
     `sequence` counts from 1, and `bytes` is the size of the first tensor argument. There are two variants:
 
     - On the host (`positions_in`), it is the newest collective that the rank has called. The rank is `inside` it until
-      it, or any later collective, has finished. Only this variant uses `blocking`, `oldest` and `previous`.
+      it, or any later collective, has finished. Only this variant uses `is_caller_blocked`, `oldest_unfinished` and `previous`.
     - On a device (`position_on_device`), it is the newest collective that the GPU has reached. Only this variant uses
-      `op_since` and `earlier_bytes`.
+      `same_op_from_sequence` and `earlier_bytes`.
     """
 
     group: int
     sequence: int
     op: str
     bytes: int
-    inside: bool
-    blocking: bool = False
+    is_inside_collective: bool
+    is_caller_blocked: bool = False
     """The caller is known to be blocked in the collective."""
     on_device: bool = False
     """This is the newest collective that the device has reached; the host may have enqueued later ones."""
-    op_since: int = 0
+    same_op_from_sequence: int = 0
     """On a device: all of the group's collectives from this sequence number on had the same `op`."""
-    oldest: "GroupPosition | None" = None
+    oldest_unfinished: "GroupPosition | None" = None
     """The group's oldest unfinished collective. None if there is none, or if it would just repeat this position."""
     earlier_bytes: tuple[int, ...] = ()
     """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
@@ -63,7 +63,7 @@ class GroupPosition:
     @property
     def first_unfinished(self) -> "GroupPosition":
         """The group's oldest unfinished collective, or else this one."""
-        return self.oldest or self
+        return self.oldest_unfinished or self
 
     def pack(self) -> list[int]:
         """Encode the position for the wire, as [group, sequence, op, bytes, inside] and a tail.
@@ -71,18 +71,18 @@ class GroupPosition:
         `inside` is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. The tails are:
 
             on the host                        nothing
-            on the host, with `oldest`         the five numbers of `oldest`
+            on the host, with `oldest_unfinished`         the five numbers of `oldest_unfinished`
             on a device                        op_since
             on a device, with earlier sizes    op_since, _SIZES_FOLLOW, *earlier_bytes
         """
-        inside = 2 if self.inside and self.blocking else int(self.inside)
+        inside = 2 if self.is_inside_collective and self.is_caller_blocked else int(self.is_inside_collective)
         numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside]
         if self.on_device:
-            numbers.append(self.op_since)
+            numbers.append(self.same_op_from_sequence)
             if self.earlier_bytes:
                 numbers += [_SIZES_FOLLOW, *self.earlier_bytes]
-        elif self.oldest:
-            numbers += self.oldest.pack()
+        elif self.oldest_unfinished:
+            numbers += self.oldest_unfinished.pack()
         return numbers
 
     @classmethod
@@ -95,12 +95,12 @@ class GroupPosition:
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
 
-        position = cls(group, sequence, OPS[op], size, inside=bool(inside), blocking=inside > 1)
+        position = cls(group, sequence, OPS[op], size, is_inside_collective=bool(inside), is_caller_blocked=inside > 1)
         # The second number of a host's tail is a sequence number, which is never negative like the marker.
         is_on_device = len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]
         if is_on_device:
-            return replace(position, on_device=True, op_since=tail[0], earlier_bytes=tuple(tail[2:]))
-        return replace(position, oldest=cls.unpack(tail[:5])) if tail else position
+            return replace(position, on_device=True, same_op_from_sequence=tail[0], earlier_bytes=tuple(tail[2:]))
+        return replace(position, oldest_unfinished=cls.unpack(tail[:5])) if tail else position
 
 
 def unpack_positions(packed_positions: list[list[int]], packed_previous: list[list[int]]) -> list[GroupPosition]:
@@ -124,9 +124,9 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         12         A       8                no
         13         B       5                yes
 
-    Its position in A is #8, with #7 as `oldest`. It is not `inside` #8, because it has got through a later collective.
+    Its position in A is #8, with #7 as `oldest_unfinished`. It is not `inside` #8, because it has got through a later collective.
     """
-    positions = {group: GroupPosition(group, 0, "none", 0, inside=False) for group in sorted(groups)}
+    positions = {group: GroupPosition(group, 0, "none", 0, is_inside_collective=False) for group in sorted(groups)}
     # `left_at` is 0 until a collective has finished.
     newest_finished = max((record.sequence for record in records if record.left_at), default=0)
 
@@ -140,15 +140,15 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
 
         if not record.left_at and record.op not in POINT_TO_POINT:
             # `inside` marks it as unfinished here, even if the rank has got through a later collective.
-            oldest.setdefault(record.group, replace(position, inside=True))
-        # The two are equal if the rank is inside the group's only unfinished collective. Then `oldest` adds nothing.
+            oldest.setdefault(record.group, replace(position, is_inside_collective=True))
+        # The two are equal if the rank is inside the group's only unfinished collective. Then `oldest_unfinished` adds nothing.
         if record.group in oldest and oldest[record.group] != position:
-            position = replace(position, oldest=oldest[record.group])
+            position = replace(position, oldest_unfinished=oldest[record.group])
 
         positions.pop(record.group, None)  # so that the newest comes last
         positions[record.group] = replace(position, previous=previous.get(record.group))
         if record.op not in POINT_TO_POINT:
-            previous[record.group] = replace(position, oldest=None)
+            previous[record.group] = replace(position, oldest_unfinished=None)
     return positions
 
 
@@ -158,5 +158,13 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     sizes = {record.group_sequence: record.bytes for record in records if (record.group, record.op) == (at.group, op)}
     # Go back from the previous collective until one is of another operation, or is no longer recorded.
     earlier_sequences = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
-    position = GroupPosition(at.group, at.sequence, op, at.size, inside=False, on_device=True, op_since=at.op_since)
+    position = GroupPosition(
+        at.group,
+        at.sequence,
+        op,
+        at.size,
+        is_inside_collective=False,
+        on_device=True,
+        same_op_from_sequence=at.op_since,
+    )
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))

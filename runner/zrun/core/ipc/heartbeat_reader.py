@@ -37,23 +37,23 @@ class HeartbeatState:
     phase_name: str
     flags: layout.Flag
     step: int
-    completed: int
-    progress: int
+    completed_step: int
+    progress_count: int
     """Counts every sign of progress, such as a new step or phase."""
     progress_at: float
     phase_at: float
     step_s: float
     batch: BatchId | None
     total_steps: int
-    ack_seq: int
+    acknowledged_request_number: int
     """The number of the last request to stop or save that the rank has seen in time."""
-    beat_at: float
+    watcher_ran_at: float
     """When the rank's watcher thread last got the GIL."""
 
     # Its collectives
-    coll_seq: int
-    coll_done: int
-    """The rank has entered `coll_seq` collectives, and has left all up to this number."""
+    collectives_entered: int
+    collectives_finished: int
+    """The rank has entered `collectives_entered` collectives, and has left all up to this number."""
     coll_entered_at: float
     coll_left_at: float
     coll_bytes: int
@@ -62,7 +62,7 @@ class HeartbeatState:
 
     # Its metrics, its memory and other measurements
     metrics: dict[str, Any]
-    memory_step: int | None = None
+    snapshot_step: int | None = None
     """The step of the newest snapshot."""
     memory_bytes: int = 0
     staged_bytes: int = 0
@@ -70,25 +70,25 @@ class HeartbeatState:
     state_bytes: int = 0
     device_wait: float = 0.0
     """One plus the share of a step in which the GPU waits for other ranks; -1 if unknown, 0 for host collectives."""
-    device: DeviceStatus | None = None
+    device_status: DeviceStatus | None = None
     gpu_memory: layout.GpuMemory | None = None
-    account: Account | None = None
+    time_account: Account | None = None
     """The seconds that the rank has spent on data, other ranks, evaluations and saves."""
     loader: LoaderInfo | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
-    left_newest: bool = False
+    has_left_newest_collective: bool = False
     """The rank has left its newest collective, though an older one of another group may still be pending."""
-    meetings: MeetingPosition | None = None
+    meeting_position: MeetingPosition | None = None
     """The rank's position in zrun's own exchanges among all ranks."""
 
     @property
     def device_stalled(self) -> bool:
-        return self.device is not None and self.device.is_stalled(self.beat_at)
+        return self.device_status is not None and self.device_status.is_stalled(self.watcher_ran_at)
 
     @property
     def in_collective(self) -> bool:
-        return self.coll_seq > self.coll_done and not self.left_newest
+        return self.collectives_entered > self.collectives_finished and not self.has_left_newest_collective
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,17 +153,17 @@ class HeartbeatReader:
             phase_name=name.rstrip(b"\0").decode("utf-8", "replace"),
             flags=layout.Flag(self._u32(layout.FLAGS)),
             step=self._u64(layout.STEP),
-            completed=self._u64(layout.COMPLETED),
-            progress=self._u64(layout.PROGRESS),
+            completed_step=self._u64(layout.COMPLETED),
+            progress_count=self._u64(layout.PROGRESS),
             progress_at=self._f64(layout.PROGRESS_AT),
             phase_at=self._f64(layout.PHASE_AT),
             step_s=self._f64(layout.STEP_S),
             batch=BatchId(epoch, ordinal, digest) if ordinal else None,
             total_steps=self._u64(layout.TOTAL_STEPS),
-            ack_seq=self._u64(layout.ACK_SEQ),
-            beat_at=self._f64(layout.BEAT_AT),
-            coll_seq=entered,
-            coll_done=done,
+            acknowledged_request_number=self._u64(layout.ACK_SEQ),
+            watcher_ran_at=self._f64(layout.BEAT_AT),
+            collectives_entered=entered,
+            collectives_finished=done,
             coll_entered_at=self._f64(layout.COLL_ENTERED_AT),
             coll_left_at=self._f64(layout.COLL_LEFT_AT),
             coll_bytes=self._u64(layout.COLL_BYTES),
@@ -171,17 +171,17 @@ class HeartbeatReader:
             coll_op=layout.OPS[op] if op < len(layout.OPS) else "other",
             metrics=self._metrics(),
             # The step is stored plus one, so that 0 can mean "no snapshot".
-            memory_step=stored_step - 1 if (stored_step := self._u64(layout.MEMORY_STEP)) else None,
+            snapshot_step=stored_step - 1 if (stored_step := self._u64(layout.MEMORY_STEP)) else None,
             memory_bytes=self._u64(layout.MEMORY_BYTES),
             staged_bytes=self._u64(layout.STAGED_BYTES),
             state_bytes=self._u64(layout.STATE_BYTES),
             device_wait=self._f64(layout.DEVICE_WAIT),
-            device=self._device_status(),
+            device_status=self._device_status(),
             gpu_memory=self._gpu_memory(),
-            left_newest=self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0,
-            account=unpack_accounts(self._read_unlocked(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
+            has_left_newest_collective=self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0,
+            time_account=unpack_accounts(self._read_unlocked(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
-            meetings=MeetingPosition(
+            meeting_position=MeetingPosition(
                 self._u64(layout.MEETINGS_COMPLETED),
                 self._u32(layout.MEETING_CHANNEL),
                 bool(block[layout.COLL_IN_BACKGROUND]),
@@ -224,7 +224,7 @@ class HeartbeatReader:
         is_current = status.host_moved_at == max(self._f64(layout.PROGRESS_AT), self._f64(layout.COLL_ENTERED_AT))
         return status if is_current and self._u64(layout.DEVICE_LOCK) == lock else None
 
-    def ring(self) -> list[CollectiveRecord]:
+    def read_recent_collectives(self) -> list[CollectiveRecord]:
         """Return the rank's recent collectives, oldest first."""
         # When the ring overwrites a group's oldest unfinished collective, the rank keeps that in an extra slot.
         lost = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))

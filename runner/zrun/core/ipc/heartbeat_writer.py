@@ -72,9 +72,9 @@ class HeartbeatWriter:
 
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
-        self.time = TimeKeeper(self._map, self.rank)
+        self.time_keeper = TimeKeeper(self._map, self.rank)
         """Adds up how the rank spends its time: on data, other ranks, evaluations and saves."""
-        self.module = 0
+        self.sharded_module_number = 0
         """The number of the sharded module that the next collectives serve, or 0."""
         self.phase = self._read_phase()
         """The current phase, and the name that the script has given it, or ""."""
@@ -107,13 +107,13 @@ class HeartbeatWriter:
             self._map[layout.FLAGS : layout.FLAGS + layout.U32.size] = layout.U32.pack(flags)
             written = flags
 
-    def beat(self) -> None:
+    def record_watcher_alive(self) -> None:
         """Record that the watcher thread has acquired the GIL."""
         layout.F64.pack_into(self._map, layout.BEAT_AT, time.monotonic())
 
     # Phases and steps
 
-    def progressed(self) -> None:
+    def record_progress(self) -> None:
         """Record progress, which resets the watchdog's timer."""
         self._progress += 1
         layout.F64.pack_into(self._map, layout.PROGRESS_AT, time.monotonic())
@@ -126,8 +126,8 @@ class HeartbeatWriter:
         layout.F64.pack_into(self._map, layout.PHASE_AT, time.monotonic())
         layout.U8.pack_into(self._map, layout.PHASE, phase)
         self.phase = self._read_phase()
-        self.time.enter_phase(phase)
-        self.progressed()
+        self.time_keeper.enter_phase(phase)
+        self.record_progress()
 
     def _read_phase(self) -> tuple[layout.Phase, str]:
         phase = _PHASES[self._map[layout.PHASE]]
@@ -141,25 +141,25 @@ class HeartbeatWriter:
         if batch is not None:
             layout.BATCH.pack_into(self._map, layout.BATCH_AT, batch.epoch, batch.ordinal, batch.digest)
         layout.U64.pack_into(self._map, layout.STEP, step)
-        self.progressed()
+        self.record_progress()
 
     def complete_step(self, step: int, step_s: float) -> None:
-        self.time.complete_step(step)
+        self.time_keeper.complete_step(step)
         layout.F64.pack_into(self._map, layout.STEP_S, step_s)
         layout.U64.pack_into(self._map, layout.COMPLETED, step)
-        self.progressed()
+        self.record_progress()
 
     def set_total(self, steps: int) -> None:
         layout.U64.pack_into(self._map, layout.TOTAL_STEPS, steps)
 
-    def total(self) -> int:
+    def total_steps(self) -> int:
         """The number of the training's last step, or 0 if it is unknown."""
         return int(layout.U64.unpack_from(self._map, layout.TOTAL_STEPS)[0])
 
     def step(self) -> int:
         return int(layout.U64.unpack_from(self._map, layout.STEP)[0])
 
-    def completed(self) -> int:
+    def completed_step(self) -> int:
         return int(layout.U64.unpack_from(self._map, layout.COMPLETED)[0])
 
     def batch(self) -> str | None:
@@ -168,14 +168,14 @@ class HeartbeatWriter:
 
     # Snapshots, memory, the device and metrics
 
-    def copied(self, step: int, size: int) -> None:
+    def record_snapshot(self, step: int, size: int) -> None:
         """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
         layout.U64.pack_into(self._map, layout.MEMORY_BYTES, size)
         layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
 
-    def forget_copy(self) -> None:
+    def forget_snapshot(self) -> None:
         """Record that the snapshots are gone."""
-        self.copied(-1, 0)  # this step is stored as 0
+        self.record_snapshot(-1, 0)  # this step is stored as 0
 
     def put_staged_bytes(self, size: int) -> None:
         self._map[layout.STAGED_BYTES : layout.STAGED_BYTES + layout.U64.size] = layout.U64.pack(size)
@@ -194,9 +194,9 @@ class HeartbeatWriter:
         stored = -1.0 if share is None else 1.0 + share
         self._map[layout.DEVICE_WAIT : layout.DEVICE_WAIT + layout.F64.size] = layout.F64.pack(stored)
         if share is None:
-            self.time.forget_device_wait()
+            self.time_keeper.forget_device_wait()
         else:
-            self.time.set_device_wait(share)
+            self.time_keeper.set_device_wait(share)
 
     def put_device_status(self, status: DeviceStatus | None) -> None:
         """Publish the device's status, or withdraw it with None.
@@ -233,13 +233,13 @@ class HeartbeatWriter:
         `channel` numbers the connections that it uses. It is 0 if a rank may leave before all have arrived.
         """
         self._meeting_thread = threading.get_ident()
-        self.progressed()
+        self.record_progress()
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, channel)
         self.raise_flag(layout.Flag.MEETING)
 
     def leave_meeting(self, *, counts: bool) -> None:
         """Record the end of a meeting. It `counts` as completed unless its channel was 0 or it ended with an error."""
-        self.progressed()
+        self.record_progress()
         self._meetings += counts
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, 0)
         layout.U64.pack_into(self._map, layout.MEETINGS_COMPLETED, self._meetings)
@@ -261,7 +261,9 @@ class HeartbeatWriter:
 
         slot = layout.RING_AT + (sequence % layout.RING_SLOTS) * layout.SLOT_SIZE
         # The 0.0 is the time of leaving, which `leave_collective` fills in.
-        record = layout.RING.pack(sequence, size, now, 0.0, group_seq, group, op, blocking, self.module, self.step())
+        record = layout.RING.pack(
+            sequence, size, now, 0.0, group_seq, group, op, blocking, self.sharded_module_number, self.step()
+        )
         self._map[slot : slot + layout.RING.size] = record
         self._unfinished[sequence] = record
 
@@ -309,7 +311,7 @@ class HeartbeatWriter:
     def _in_ring(self, sequence: int) -> bool:
         return sequence > self._coll_seq - layout.RING_SLOTS
 
-    def collective(self) -> str | None:
+    def current_collective_name(self) -> str | None:
         """Return a name such as `all_reduce #17` while the rank is inside a collective."""
         sequence = int(layout.U64.unpack_from(self._map, layout.COLL_SEQ)[0])
         if sequence == layout.U64.unpack_from(self._map, layout.COLL_DONE)[0]:
@@ -346,7 +348,7 @@ class HeartbeatWriter:
 
     # The agent's requests for evidence and memory
 
-    def flight_asked(self) -> int:
+    def flight_dump_request_count(self) -> int:
         """How often the agent has asked for torch's flight recorder."""
         return int(layout.U64.unpack_from(self._map, layout.FLIGHT_ASKED)[0])
 
@@ -361,7 +363,7 @@ class HeartbeatWriter:
         stored = int(layout.U64.unpack_from(self._map, layout.MEMORY_LIMITS + use * layout.U64.size)[0])
         return stored - 1 if stored else None  # the limit is stored plus one, so that 0 can mean "never written"
 
-    def memory_wanted(self, use: layout.RankMemory) -> bool:
+    def must_release_memory(self, use: layout.RankMemory) -> bool:
         """Whether the agent wants back what the ranks hold for `use`."""
         return bool(self._map[layout.MEMORY_WANTED + use])
 

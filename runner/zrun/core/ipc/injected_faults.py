@@ -62,15 +62,15 @@ class Drill:
         return cls(**value | {"faults": tuple(InjectedFault(**fault) for fault in value["faults"])})
 
     @property
-    def traces(self) -> Path:
+    def traces_dir(self) -> Path:
         """The directory of per-step traces, named JOB/attempt-A.rank-R.jsonl."""
         return Path(self.folder) / "traces"
 
-    def trace(self, attempt: int, rank: int, job: str = "") -> Path:
-        return self.traces / job / f"attempt-{attempt}.rank-{rank}{TRACE_SUFFIX}"
+    def trace_file(self, attempt: int, rank: int, job: str = "") -> Path:
+        return self.traces_dir / job / f"attempt-{attempt}.rank-{rank}{TRACE_SUFFIX}"
 
     def baseline_trace(self, rank: int) -> Path:
-        return Path(self.baseline, self.trace(1, rank).name)
+        return Path(self.baseline, self.trace_file(1, rank).name)
 
     @property
     def fired_dir(self) -> Path:
@@ -80,7 +80,7 @@ class Drill:
     def has_fired(self, number: int) -> bool:
         return (self.fired_dir / f"{number}.json").exists()
 
-    def fired_in(self, number: int) -> int:
+    def fired_in_attempt(self, number: int) -> int:
         """Return the attempt in which the fault has fired, or 0."""
         return int(read_json(self.fired_dir / f"{number}.json").get("attempt", 0))
 

@@ -57,7 +57,7 @@ class PeerListing:
     """What a peer holds, and whether it is writing a snapshot to disk."""
 
     copies: list[PeerSnapshot]
-    writer: str = ""
+    disk_write_plan_id: str = ""
     """Empty unless the peer is writing a snapshot to disk.
 
     It is WRITER_STARTING until the peer has planned which files to write, and then the id of that plan.
@@ -213,7 +213,7 @@ class PeerFile:
         self._memory = memory
         self._name = name
         self.bytes = memory.size(name)
-        self.block = _BLOCK
+        self.preferred_read_size = _BLOCK
         """The preferred size of a read."""
 
     def read_into(self, view: memoryview, at: int) -> int:

@@ -9,7 +9,11 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.strings.secret_references import has_reference, hide, reveal
+from zrun.core.strings.secret_references import (
+    has_reference,
+    replace_secrets_with_references,
+    resolve_secret_references,
+)
 
 _SHORTEST_IN_STATE: Final = 8
 """A shorter value would be found in unrelated text, which a resume with a new value would then change."""
@@ -24,9 +28,11 @@ def declared_secrets() -> dict[str, str]:
 def hide_in_state(text: str) -> str:
     if not (secrets := declared_secrets()):
         return text
-    return hide(text, {name: value for name, value in secrets.items() if len(value) >= _SHORTEST_IN_STATE})
+    return replace_secrets_with_references(
+        text, {name: value for name, value in secrets.items() if len(value) >= _SHORTEST_IN_STATE}
+    )
 
 
 def reveal_in_state(text: str) -> str:
     """Replace each reference with the secret's current value, even if the job no longer declares it."""
-    return reveal(text, env.snapshot() | declared_secrets()) if has_reference(text) else text
+    return resolve_secret_references(text, env.snapshot() | declared_secrets()) if has_reference(text) else text

@@ -1,7 +1,7 @@
 """The 64-byte status row that an agent reports per rank. The coordinator stores rows without parsing them.
 
 An agent reports every rank about once a second, so the rows must be cheap even for thousands of ranks. `RankRow` is the
-decoded form. `count_completed` and `worst` answer frequent questions from the bytes directly.
+decoded form. `count_completed` and `summarize_worst_values` answer frequent questions from the bytes directly.
 """
 
 import struct
@@ -63,7 +63,7 @@ _DONE: Final = int(Phase.DONE)
 class RankRow:
     """One rank's status at the time of a report.
 
-    `cpu` is the number of cores used since the last report. `state` is the process state of /proc (R, S, D, T or Z), or
+    `cpu_cores_used` is the number of cores used since the last report. `state` is the process state of /proc (R, S, D, T or Z), or
     `?`. T means that the process is stopped.
     """
 
@@ -72,23 +72,23 @@ class RankRow:
     step: int
     phase: Phase
     batch: BatchId | None
-    age_s: float
+    progress_age_s: float
     """Since the last sign of progress."""
     phase_age_s: float
     step_s: float
-    coll_seq: int
+    collectives_entered: int
     """Collectives entered so far."""
     coll_age_s: float
     """Since the current collective was entered, or since the last one was left."""
     coll_op: str
-    cpu: float
+    cpu_cores_used: float
     state: str
     flags: RowFlag
     stopped_s: float = 0.0
     """How long the process has been in state T."""
     wait_share: float | None = None
     """The fraction of time spent in collectives over at least the last ten steps, or None if unknown."""
-    meeting: bool = False
+    is_in_meeting: bool = False
     """It waits for the other ranks in one of zrun's own exchanges."""
 
     @property
@@ -103,12 +103,12 @@ class RankRow:
             self.rank,
             self.pid,
             self.step,
-            self.coll_seq,
-            self.age_s,
+            self.collectives_entered,
+            self.progress_age_s,
             self.phase_age_s,
             self.step_s,
             self.coll_age_s,
-            -self.stopped_s if self.state == "T" else self.cpu,
+            -self.stopped_s if self.state == "T" else self.cpu_cores_used,
             batch.epoch,
             batch.ordinal,
             batch.digest,
@@ -117,7 +117,7 @@ class RankRow:
             self.flags,
             OPS.index(self.coll_op),
             0 if self.wait_share is None else 1 + round(self.wait_share * _SHARE_SCALE),
-            self.meeting,
+            self.is_in_meeting,
         )
 
     @classmethod
@@ -153,18 +153,18 @@ class RankRow:
             step=step,
             phase=Phase(phase),
             batch=BatchId(epoch, ordinal, digest) if ordinal else None,
-            age_s=age,
+            progress_age_s=age,
             phase_age_s=phase_age,
             step_s=step_s,
-            coll_seq=seq,
+            collectives_entered=seq,
             coll_age_s=coll_age,
             coll_op=OPS[op],
-            cpu=0.0 if letter == "T" else cpu,
+            cpu_cores_used=0.0 if letter == "T" else cpu,
             state=letter,
             flags=RowFlag(flags),
             stopped_s=-cpu if letter == "T" else 0.0,
             wait_share=(share - 1) / _SHARE_SCALE if share else None,
-            meeting=meeting,
+            is_in_meeting=meeting,
         )
 
 
@@ -215,11 +215,11 @@ class RowSummary:
 
     ranks: int
     step: int
-    age_s: float
+    max_progress_age_s: float
     step_s: float
 
 
-def worst(block: bytes) -> RowSummary | None:
+def summarize_worst_values(block: bytes) -> RowSummary | None:
     """Aggregate the rows without building RankRows (0.4 µs per rank).
 
     Returns None if there are none. Raises ValueError for a wrong length.

@@ -47,7 +47,7 @@ def parse_link(link: str) -> tuple[int, str] | None:
     return (int(match[1]), match[2]) if match else None
 
 
-def label(rank: int, kind: str) -> str:
+def snapshot_file_name(rank: int, kind: str) -> str:
     """Return the file's name in manifests and peer requests."""
     return f"rank-{rank}.{kind}"
 

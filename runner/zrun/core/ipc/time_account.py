@@ -55,7 +55,7 @@ RECORD: Final = struct.Struct(f"<IIdd{len(Part)}d")
 class Account(NamedTuple):
     """One rank's account, the difference of two readings, or the mean of several ranks."""
 
-    sees: int
+    measured_wait_flags: int
     """A combination of SEES_READS and SEES_WAITS, which say what the rank can measure."""
     steps: float
     total_s: float
@@ -64,7 +64,7 @@ class Account(NamedTuple):
 
     def since(self, earlier: "Account") -> "Account":
         parts_s = tuple(map(sub, self.parts_s, earlier.parts_s))
-        return Account(self.sees, self.steps - earlier.steps, self.total_s - earlier.total_s, parts_s)
+        return Account(self.measured_wait_flags, self.steps - earlier.steps, self.total_s - earlier.total_s, parts_s)
 
     def seconds(self) -> dict[str, float]:
         """Return the seconds of each name in SHOWN."""
@@ -72,9 +72,11 @@ class Account(NamedTuple):
         rest = max(0.0, self.total_s - sum(self.parts_s))
         return dict(zip(SHOWN, (data + workers, ranks, evaluation, save, zrun, unknown, rest), strict=True))
 
-    def unseen(self) -> list[str]:
+    def unmeasured_waits(self) -> list[str]:
         """Return the names of the waits that are not measured, and so hide in the rest."""
-        return [name for name, flag in (("data", SEES_READS), ("ranks", SEES_WAITS)) if not self.sees & flag]
+        return [
+            name for name, flag in (("data", SEES_READS), ("ranks", SEES_WAITS)) if not self.measured_wait_flags & flag
+        ]
 
     def share(self, *parts: Part) -> float:
         return sum(self.parts_s[part] for part in parts) / self.total_s if self.total_s > 0 else 0.0
@@ -84,7 +86,7 @@ def sum_accounts(accounts: Sequence[Account], divisor: int = 1) -> Account:
     """Add accounts up. The result sees what any of them sees: only some ranks of a pipeline read data."""
     sees = 0
     for account in accounts:
-        sees |= account.sees
+        sees |= account.measured_wait_flags
     steps = sum(account.steps for account in accounts)
     total_s = sum(account.total_s for account in accounts)
     columns = zip(*(account.parts_s for account in accounts), strict=True)
@@ -124,7 +126,7 @@ def unpack_accounts(block: bytes) -> dict[int, Account]:
 
 def pack_accounts(accounts: dict[int, Account]) -> bytes:
     return b"".join(
-        RECORD.pack(rank, account.sees, account.steps, account.total_s, *account.parts_s)
+        RECORD.pack(rank, account.measured_wait_flags, account.steps, account.total_s, *account.parts_s)
         for rank, account in accounts.items()
     )
 

@@ -21,7 +21,7 @@ _WHERE_SIZE: Final = 128
 class TimeKeeper:
     """Divides the training thread's time among the parts, from the end of its first step on.
 
-    To time something, take `mark()` before it and call `charge` after it. Marks come from a clock that stands still
+    To time something, take `mark()` before it and call `add_time_since` after it. Marks come from a clock that stands still
     for all time that has been charged. Spans may therefore nest: the inner one gets its time, and the outer one what
     is left. An evaluation or a save also keeps its waits for data and for other ranks.
 
@@ -36,11 +36,11 @@ class TimeKeeper:
     """
 
     def __init__(self, block: mmap.mmap, rank: int) -> None:
-        self.sees = 0
+        self.measured_wait_flags = 0
         """Flags for the waits that this rank can measure: for data (SEES_READS) and for other ranks (SEES_WAITS)."""
         self.counts_waits = False
         """Whether callers should charge waits now: after the first step, and outside evaluations and saves."""
-        self.settle: Callable[[], object] | None = None
+        self.flush_device_times: Callable[[], object] | None = None
         """Called at the end of each step, to add what a device has measured meanwhile."""
 
         self._block = block
@@ -64,7 +64,7 @@ class TimeKeeper:
     def mark(self) -> float:
         return time.monotonic() - self._charged_s
 
-    def charge(self, part: Part, mark: float) -> None:
+    def add_time_since(self, part: Part, mark: float) -> None:
         """Give the part the time since the mark."""
         self.add(part, time.monotonic() - self._charged_s - mark)
 
@@ -77,16 +77,16 @@ class TimeKeeper:
     def set_device_wait(self, share: float) -> None:
         """From now on, charge this share of each step as waiting for other ranks. It was measured on the device."""
         self._device_wait = share
-        self.sees |= SEES_WAITS
+        self.measured_wait_flags |= SEES_WAITS
 
     def forget_device_wait(self) -> None:
         self._device_wait = 0.0
-        self.sees &= ~SEES_WAITS
+        self.measured_wait_flags &= ~SEES_WAITS
 
     def enter_phase(self, phase: heartbeat.Phase) -> None:
         previous_part = self._phase_part
         if previous_part is not None:
-            self.charge(previous_part, self._phase_mark)
+            self.add_time_since(previous_part, self._phase_mark)
             self._publish()
         self._phase_part = _PART_OF_PHASE.get(phase)
         self._phase_mark = self.mark()
@@ -95,15 +95,15 @@ class TimeKeeper:
     def complete_step(self, step: int) -> None:
         """Charge and publish the step that has ended. The first call opens the account."""
         self._step = step
-        if self.settle is not None:
-            self.settle()
+        if self.flush_device_times is not None:
+            self.flush_device_times()
 
         if self._opened_at is None:
             self._opened_at = self._phase_mark = self._step_mark = time.monotonic()
             self.counts_waits = self._phase_part is None
         elif self._phase_part is not None:
             # The step has ended within an evaluation or a save. Charge that phase's time so far.
-            self.charge(self._phase_part, self._phase_mark)
+            self.add_time_since(self._phase_part, self._phase_mark)
             self._phase_mark = self.mark()
 
         # UNKNOWN has the reads of data during which the device may still have been busy.
@@ -126,4 +126,6 @@ class TimeKeeper:
     def _publish(self) -> None:
         if self._opened_at is not None:
             total_s = time.monotonic() - self._opened_at
-            self._block[_RECORD] = RECORD.pack(self._rank, self.sees, self._step, total_s, *self._parts_s)
+            self._block[_RECORD] = RECORD.pack(
+                self._rank, self.measured_wait_flags, self._step, total_s, *self._parts_s
+            )

@@ -27,7 +27,7 @@ class LocalFile:
     def __init__(self, handle: int) -> None:
         self._handle = handle
         self.bytes = os.fstat(handle).st_size
-        self.block = BLOCK
+        self.preferred_read_size = BLOCK
         if hasattr(os, "posix_fadvise"):  # read ahead while digests are computed
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_SEQUENTIAL)
 
@@ -145,7 +145,7 @@ class LocalDisk:
     def being_read(self, folder: StoragePath) -> bool:
         return read_lock.being_read(_path(folder))
 
-    def contents(self, place: StoragePath) -> tuple[int, float]:
+    def total_size_and_mtime(self, place: StoragePath) -> tuple[int, float]:
         """Return the total size and the latest modification time of everything under `place`."""
         path = _path(place)
         size = 0
@@ -160,7 +160,7 @@ class LocalDisk:
     def free_bytes(self, place: StoragePath) -> int:
         return file_system.free_bytes(_path(place))
 
-    def identity(self, place: StoragePath) -> int:
+    def file_system_id(self, place: StoragePath) -> int:
         """Return the device number of the nearest existing ancestor, or 0 if there is none."""
         path = _path(place)
         for folder in (path, *path.parents):

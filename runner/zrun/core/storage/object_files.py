@@ -34,7 +34,7 @@ class ObjectFile:
         self._place = place
         self.bytes = size
         self._fetch = fetch
-        self.block = WINDOW
+        self.preferred_read_size = WINDOW
         """The size in which callers should read."""
         self._windows: OrderedDict[int, bytes] = OrderedDict()
         """The cached pieces of WINDOW bytes, by their offset, the least recently used first."""

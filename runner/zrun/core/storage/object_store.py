@@ -212,7 +212,7 @@ class ObjectStore:
     def being_read(self, folder: StoragePath) -> bool:  # noqa: ARG002 - readers are not tracked
         return False
 
-    def contents(self, place: StoragePath) -> tuple[int, float]:
+    def total_size_and_mtime(self, place: StoragePath) -> tuple[int, float]:
         """Return the total size and the latest modification time of everything under `place`."""
         try:
             listing = self._ask(place, lambda client, key: client.find(key, detail=True))
@@ -225,7 +225,7 @@ class ObjectStore:
     def free_bytes(self, place: StoragePath) -> int:  # noqa: ARG002 - unlimited
         return -1
 
-    def identity(self, place: StoragePath) -> int:  # noqa: ARG002 - a bucket is not mounted
+    def file_system_id(self, place: StoragePath) -> int:  # noqa: ARG002 - a bucket is not mounted
         """Return the id of the file system at `place`, by which callers notice a changed mount. It is constant here."""
         return 0
 

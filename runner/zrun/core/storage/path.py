@@ -72,7 +72,7 @@ def parse_location(text: str, under: Path | None = None) -> StoragePath:
     return under / path if under is not None else path
 
 
-def within(place: StoragePath, directory: StoragePath) -> str:
+def path_relative_to(place: StoragePath, directory: StoragePath) -> str:
     """The path of `place` below `directory`, with slashes; ValueError if it is not there."""
     if isinstance(place, Path) and isinstance(directory, Path):
         return str(place.relative_to(directory))

@@ -25,7 +25,7 @@ class OpenFile(Protocol):
     def bytes(self) -> int: ...
 
     @property
-    def block(self) -> int:
+    def preferred_read_size(self) -> int:
         """The preferred read size in bytes."""
 
     def read_into(self, view: memoryview, at: int) -> int:
@@ -37,7 +37,7 @@ def read_blocks(file: OpenFile, start: int, end: int) -> Iterator[memoryview]:
 
     All blocks share one buffer, so each is valid only until the next is read.
     """
-    buffer = memoryview(bytearray(min(file.block, max(0, end - start))))
+    buffer = memoryview(bytearray(min(file.preferred_read_size, max(0, end - start))))
     while start < end and (count := file.read_into(buffer[: end - start], start)):
         yield buffer[:count]
         start += count
@@ -109,13 +109,13 @@ class Storage(Protocol):
     def being_read(self, folder: StoragePath) -> bool:
         """Whether the checkpoint is known to have a reader."""
 
-    def contents(self, place: StoragePath) -> tuple[int, float]:
+    def total_size_and_mtime(self, place: StoragePath) -> tuple[int, float]:
         """Return the total size and the latest modification time of everything under `place`."""
 
     def free_bytes(self, place: StoragePath) -> int:
         """Return the free space, or -1 if it is unknown or unlimited."""
 
-    def identity(self, place: StoragePath) -> int:
+    def file_system_id(self, place: StoragePath) -> int:
         """Return an id of the file system, which changes if another one is mounted there."""
 
     def retry(self, act: Callable[[], Result]) -> Result:

@@ -37,7 +37,7 @@ def retry(operation: Callable[[], _T]) -> _T:
     return operation()
 
 
-def insist(subject: object, read: Callable[[], _T]) -> _T:
+def read_or_fail_attempt(subject: object, read: Callable[[], _T]) -> _T:
     """Like `retry`, for a read on which a resume depends. Never use it while a job trains.
 
     Raises:

@@ -76,15 +76,15 @@ def _lower_escapes(text: str) -> str:
 class Redactor:
     """Replaces secrets with MASK.
 
-    `learn` computes all spellings of each secret. They are replaced longest first, so that a secret which contains
+    `add_secrets` computes all spellings of each secret. They are replaced longest first, so that a secret which contains
     another one is hidden as a whole.
     """
 
     def __init__(self, values: Iterable[str] = ()) -> None:
         self._values: set[str] = set()
-        self.learn(values)
+        self.add_secrets(values)
 
-    def learn(self, values: Iterable[str]) -> None:
+    def add_secrets(self, values: Iterable[str]) -> None:
         """Add secrets to this redactor in place."""
         self._values |= {value for value in values if len(value) >= SHORTEST}
         forms: set[str] = set()
@@ -99,11 +99,11 @@ class Redactor:
         self.active = bool(forms)
         """Whether there are any secrets."""
 
-    def also(self, values: Iterable[str]) -> "Redactor":
+    def with_secrets(self, values: Iterable[str]) -> "Redactor":
         """Return a new redactor with these additional secrets."""
         return Redactor({*self._values, *values})
 
-    def finds(self, text: str) -> bool:
+    def finds_secret_in(self, text: str) -> bool:
         """Whether `text` contains a secret."""
         return any(form in text for form in self._forms)
 
@@ -113,7 +113,7 @@ class Redactor:
                 text = text.replace(form, MASK)
         return text
 
-    def cut(self, text: str) -> str:
+    def redact_truncated(self, text: str) -> str:
         """Redact truncated text, including the start of a secret at its end."""
         text = self.text(text)
         for form in self._forms:
@@ -123,11 +123,11 @@ class Redactor:
                     return text[:-size] + MASK
         return text
 
-    def shortened(self, text: str) -> str:
+    def redact_around_ellipses(self, text: str) -> str:
         """Redact a message that quotes parts of longer texts, so that a secret may begin or end at an ellipsis."""
         # The ellipses are pieces too, so joining the pieces restores them.
         pieces = _ELLIPSIS.split(self.text(text))
-        return "".join(self._without_end_of_secret(self.cut(piece)) for piece in pieces)
+        return "".join(self._without_end_of_secret(self.redact_truncated(piece)) for piece in pieces)
 
     def _without_end_of_secret(self, text: str) -> str:
         """Mask the beginning of `text` if it is the end of a secret."""

@@ -33,7 +33,7 @@ _FORMATS: Final = re.compile(
 class Scrubber:
     """Hides known and suspected credentials.
 
-    Pass all variables and texts to the `learn` methods before calling `scrub`. A value that has a telling name in one
+    Pass all variables and texts to the `add_secrets` methods before calling `scrub`. A value that has a telling name in one
     text is then hidden in all of them.
     """
 
@@ -53,7 +53,7 @@ class Scrubber:
         return text
 
     def _guess(self, values: Iterable[str]) -> None:
-        self._redactor.learn([value for value in values if len(value) >= _SHORTEST_GUESS and value != MASK])
+        self._redactor.add_secrets([value for value in values if len(value) >= _SHORTEST_GUESS and value != MASK])
 
 
 @lru_cache(1024)

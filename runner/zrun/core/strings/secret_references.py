@@ -21,7 +21,7 @@ def has_reference(text: str) -> bool:
     return _REFERENCE.search(text) is not None
 
 
-def hide(text: str, secrets: Mapping[str, str]) -> str:
+def replace_secrets_with_references(text: str, secrets: Mapping[str, str]) -> str:
     """Replace each value of `secrets`, longest first. The references that `text` already has stay as they are."""
     references = {value: reference_to(name) for name, value in secrets.items() if len(value) >= SHORTEST}
     if not references:
@@ -30,23 +30,23 @@ def hide(text: str, secrets: Mapping[str, str]) -> str:
     return re.sub("|".join([_REFERENCE.pattern, *values]), lambda match: references.get(match[0], match[0]), text)
 
 
-def reveal(text: str, variables: Mapping[str, str]) -> str:
+def resolve_secret_references(text: str, variables: Mapping[str, str]) -> str:
     """Replace each reference with the value of its variable, if that is set."""
     return _REFERENCE.sub(lambda match: variables.get(match[1], match[0]), text)
 
 
 def hide_words(words: Iterable[str], secrets: Mapping[str, str]) -> list[str]:
-    return [hide(word, secrets) for word in words]
+    return [replace_secrets_with_references(word, secrets) for word in words]
 
 
 def reveal_words(words: Iterable[str], variables: Mapping[str, str]) -> list[str]:
-    return [reveal(word, variables) for word in words]
+    return [resolve_secret_references(word, variables) for word in words]
 
 
 def hide_variables(variables: Mapping[str, str], secrets: Mapping[str, str]) -> dict[str, str]:
-    return {name: hide(value, secrets) for name, value in variables.items()}
+    return {name: replace_secrets_with_references(value, secrets) for name, value in variables.items()}
 
 
 def reveal_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Resolve the references in an environment, which also has the secrets themselves."""
-    return {name: reveal(value, variables) for name, value in variables.items()}
+    return {name: resolve_secret_references(value, variables) for name, value in variables.items()}

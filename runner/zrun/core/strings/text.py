@@ -20,7 +20,7 @@ def map_leaves(value: Any, kind: type, change: Callable[[Any], Any], *, keys: bo
     return change(value) if isinstance(value, kind) else value
 
 
-def encodable(value: Any) -> Any:
+def escape_surrogates(value: Any) -> Any:
     """Recursively escape lone surrogates, which UTF-8 cannot encode."""
     return map_leaves(value, str, lambda text: text.encode("utf-8", "backslashreplace").decode(), keys=True)
 

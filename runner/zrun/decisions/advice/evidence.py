@@ -1,7 +1,7 @@
 """Reduces an incident to what its advice and its description depend on: the cause, the phase and the signs.
 
 The right advice depends on more than the error: running out of memory has one remedy in a save, and another after a
-leak. `gather` collects these facts as `Evidence`, and table.py looks up the advice that matches them.
+leak. `gather_evidence` collects these facts as `Evidence`, and table.py looks up the advice that matches them.
 
 For a ValueError that ends two attempts, the evidence is `Cause.ERROR`, `When.STEP`, `Sign.REPEATS`, and the words
 `{"at": " at train.py:52", ...}`. The table makes that "fix the error at train.py:52".
@@ -19,7 +19,7 @@ from zrun.decisions.advice.full_gpu import add_gpu_figures
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import add_wait, find_timeout
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.root_cause.classify import Weight, short_type, text_of, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight, short_type, text_of
 from zrun.decisions.root_cause.disagreement import is_refused_by_ddp, ranks_disagree
 from zrun.decisions.root_cause.excerpt import raised_at
 from zrun.decisions.root_cause.formatting import find_call
@@ -63,11 +63,11 @@ _LARGE_WORKERS_SHARE: Final = 0.25
 """The loader's workers count as large if they hold more than this share of the rank's own peak memory."""
 
 
-def gather(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = False) -> Evidence:
+def gather_evidence(job: Job, incident: Incident, verdict: Verdict, *, recurs: bool = False) -> Evidence:
     """Collect the evidence of an incident. With `recurs`, another attempt has ended in the same way."""
     failure = verdict.failure  # the record of the rank that has caused the incident
     evidence = Evidence(_find_cause(incident, verdict), _find_phase(job, incident, failure))
-    evidence.words["at"] = _describe_place(incident, verdict, evidence.cause)
+    evidence.template_values["at"] = _describe_place(incident, verdict, evidence.cause)
 
     if evidence.cause is Cause.OUT_OF_STEP:
         _add_paths(evidence, verdict)
@@ -110,7 +110,7 @@ def _find_exhausted(failure: Failure) -> Cause | None:
 
 def _find_phase(job: Job, incident: Incident, failure: Failure | None) -> When:
     attempt = job.find_attempt(incident.attempt)
-    if failure is None or (attempt is not None and not attempt.watched):
+    if failure is None or (attempt is not None and not attempt.were_steps_observable):
         return When.UNKNOWN
     when = _WHEN.get(failure.phase or "", When.UNKNOWN)
     is_after_steps = when is When.START and failure.completed_step  # as between two trainings
@@ -149,7 +149,12 @@ def find_library_call(incident: Incident) -> str | None:
 def _has_raised_there(failure: Failure | None) -> bool:
     """Whether the failure's line has raised it. Errors of a device or a peer surface at any line that waits."""
     # An ECHO is an error that only reports a lost or absent peer.
-    if failure is None or not failure.where or failure.code in DEVICE_CODES or weigh(failure) is Weight.ECHO:
+    if (
+        failure is None
+        or not failure.where
+        or failure.code in DEVICE_CODES
+        or root_cause_weight(failure) is Weight.ECHO
+    ):
         return False
     if not failure.traceback:
         # `noticed` describes an exception that the script had caught, and that need not have ended the rank.
@@ -172,7 +177,7 @@ def _add_paths(evidence: Evidence, verdict: Verdict) -> None:
 def _add_growth(evidence: Evidence, growth: Growth) -> None:
     is_leak = growth.across_steps or growth.role is Role.LOADER or evidence.cause is not Cause.HOST_MEMORY
     evidence.signs.add(Sign.LEAK if is_leak else Sign.GREW_IN_PHASE)
-    evidence.words["suspects"] = growth.advice()
+    evidence.template_values["suspects"] = growth.advice()
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:
@@ -197,12 +202,14 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
         Sign.FILE_TOO_LARGE: "file too large" in text_of(failure).lower(),
     }
     evidence.signs |= {sign for sign, holds in signs.items() if holds}
-    evidence.words |= {"step": str(failure.step), "workers": format_size(workers_bytes)}
+    evidence.template_values |= {"step": str(failure.step), "workers": format_size(workers_bytes)}
 
 
 def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:
     """Return whether an earlier attempt has passed the point of this failure."""
-    furthest_step = max((attempt.reached for attempt in job.attempts if attempt.number < incident.attempt), default=0)
+    furthest_step = max(
+        (attempt.highest_completed_step for attempt in job.attempts if attempt.number < incident.attempt), default=0
+    )
     if when is When.START:
         # A resumed attempt with no step left goes straight to the code after the training, so an error there looks like
         # one at the start. Then an attempt that did train has failed with the same signature (`same_as`).

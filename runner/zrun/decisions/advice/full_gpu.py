@@ -33,13 +33,13 @@ def add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
         fillers.discard(Filler.LARGER_STEP)
 
     evidence.signs |= fillers
-    evidence.words |= {
+    evidence.template_values |= {
         "suspects": advise_on(Resource.GPU_MEMORY),
         # "resting" is what stayed allocated between the latest steps, and "early_resting" between the first ones.
         "grown": format_size(steps["resting"] - steps["early_resting"]) if steps else "",
         "usual": format_size(steps["peak"]) if steps else "",
-        "others": format_size(figures.others),
-        "allowed": format_size(figures.allowed or 0),
+        "others": format_size(figures.other_processes_bytes),
+        "allowed": format_size(figures.process_limit_bytes or 0),
         "option": option[0] if option else "",
     }
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from zrun.core.diagnosis.gpu_memory import Filler
 from zrun.core.diagnosis.growth import Resource, advise_on
-from zrun.decisions.advice.evidence import gather
+from zrun.decisions.advice.evidence import gather_evidence
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.job.state import Incident, Job
 
@@ -16,7 +16,7 @@ from zrun.decisions.job.state import Incident, Job
 class Row(NamedTuple):
     """One piece of advice, with the phase and the sign that it needs.
 
-    A phase or a sign of None matches any. The text's fields are filled from `Evidence.words`, for example:
+    A phase or a sign of None matches any. The text's fields are filled from `Evidence.template_values`, for example:
 
         {at}          " at train.py:52", or nothing if no line is to blame
         {suspects}    "look for a cache in the dataset"
@@ -165,6 +165,6 @@ def advise(job: Job, incident: Incident, *, recurs: bool) -> str:
     """Return the advice, or "". With `recurs`, another attempt has ended in the same way."""
     if incident.verdict is None:
         return ""
-    evidence = gather(job, incident, incident.verdict, recurs=recurs)
+    evidence = gather_evidence(job, incident, incident.verdict, recurs=recurs)
     row = next((row for row in TABLE.get(evidence.cause, ()) if row.matches(evidence)), None)
-    return row.text.format_map(evidence.words) if row is not None else ""
+    return row.text.format_map(evidence.template_values) if row is not None else ""

@@ -75,5 +75,5 @@ class Evidence:
     cause: Cause
     when: When
     signs: set[Sign | Filler] = field(default_factory=set)
-    words: dict[str, str] = field(default_factory=dict)
+    template_values: dict[str, str] = field(default_factory=dict)
     """The figures, places and names of settings that go with the signs."""

@@ -11,7 +11,7 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.advice.terms import Evidence, Sign
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.state import Incident
-from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, text_of, weigh
+from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, root_cause_weight, text_of
 
 _TIMEOUT_SETTINGS: Final = {
     "transformers": "Trainer's ddp_timeout",
@@ -38,11 +38,11 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     waiter = find_timeout(incident)
     repeats = Sign.REPEATS in evidence.signs
     if waiter is not None:
-        evidence.words |= _describe_timeout(waiter)
+        evidence.template_values |= _describe_timeout(waiter)
     elif stall is not None and not stall.provable and repeats:
         evidence.signs.add(Sign.UNPROVED)
         # `timed_out` says that a wait in a collective has exceeded its limit.
-        evidence.words["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
+        evidence.template_values["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
     else:
         return
 
@@ -54,7 +54,7 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
 
     if culprit is not None and has_timed_out(culprit):
         # The blamed rank was itself only waiting, for an unknown rank. So its line is not that of the hang.
-        evidence.words["at"] = ""
+        evidence.template_values["at"] = ""
     elif is_working:
         evidence.signs.add(Sign.WORKING)
 
@@ -79,7 +79,7 @@ def has_timed_out(failure: Failure) -> bool:
 
     A rank that zrun has ended (Weight.OURS) does not count, because its message may quote another rank's error.
     """
-    return weigh(failure) is not Weight.OURS and is_collective_timeout(failure)
+    return root_cause_weight(failure) is not Weight.OURS and is_collective_timeout(failure)
 
 
 def _describe_timeout(waiter: Failure) -> dict[str, str]:

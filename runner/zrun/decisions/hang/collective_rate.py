@@ -38,13 +38,13 @@ class CollectiveRate:
     def record(self, row: RankRow, now: float) -> None:
         """Record the latest heartbeat of a rank that has reported no step."""
         # The process state "D" is the kernel's uninterruptible sleep, usually a wait for storage.
-        if row.cpu >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
+        if row.cpu_cores_used >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
             self._worked_at = now
 
-        if row.coll_seq > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
+        if row.collectives_entered > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
                 self._longest_s = max(self._longest_s, now - self._beat_at)
-            self._sequence = row.coll_seq
+            self._sequence = row.collectives_entered
             self._beats += 1
             self._beat_at = now
 

@@ -1,6 +1,6 @@
 """Splits the ranks of a stalled job into the culprits and the ranks that only wait for them.
 
-A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered. Say that rank 0
+A rank's `row` is its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered. Say that rank 0
 is `inside` all_reduce #17. The diagnosis then depends on rank 1:
 
     rank 1                  kind                     culprits
@@ -27,11 +27,11 @@ from zrun.decisions.hang.wait_graph import find_wait_cause
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Split the live ranks into culprits and those that wait for them, by the best evidence that there is."""
     # The wait graph follows who waits for whom across process groups. It needs every rank to have its collectives
-    # `recorded`, and to have reported its `standings`, which are its positions in its groups.
-    recorded = all(observed.recorded for observed in live_ranks)
+    # `recorded`, and to have reported its `group_positions`, which are its positions in its groups.
+    recorded = all(observed.records_collectives for observed in live_ranks)
     cause = None
-    if recorded and all(observed.standings for observed in live_ranks):
-        cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
+    if recorded and all(observed.group_positions for observed in live_ranks):
+        cause = find_wait_cause({observed.rank: observed.group_positions for observed in live_ranks})
 
     # If ranks are in a send or receive, use the graph's answer only if it blames none of them.
     point_to_point_ranks = {observed.rank for observed in live_ranks if observed.in_point_to_point}
@@ -39,13 +39,17 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         return _diagnose_point_to_point(live_ranks)
     if cause is not None:
         culprits = [observed for observed in live_ranks if observed.rank in cause.culprits]
-        diagnosis = Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)  # all the others wait
-        return replace(diagnosis, certain=cause.certain, sides=cause.sides)
+        diagnosis = Diagnosis.with_others_waiting(
+            live_ranks, cause.kind, culprits, cause.because
+        )  # all the others wait
+        return replace(diagnosis, certain=cause.certain, one_rank_per_side=cause.one_rank_per_side)
 
-    # Ranks that take steps without any collective wait for nobody, so blame those that are `over` their time limit.
-    are_independent = recorded and all(observed.row.step and not observed.row.coll_seq for observed in live_ranks)
+    # Ranks that take steps without any collective wait for nobody, so blame those that are `is_past_timeout` their time limit.
+    are_independent = recorded and all(
+        observed.row.step and not observed.row.collectives_entered for observed in live_ranks
+    )
     if are_independent:
-        culprits = [observed for observed in live_ranks if observed.over] or list(live_ranks)
+        culprits = [observed for observed in live_ranks if observed.is_past_timeout] or list(live_ranks)
         return Diagnosis(_classify_uniform_stall(live_ranks, inside=False), culprits, [])
 
     return _diagnose_by_counts(live_ranks, recorded=recorded)
@@ -53,38 +57,38 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
 
 def _diagnose_by_counts(live_ranks: Sequence[ObservedRank], *, recorded: bool) -> Diagnosis:
     """Treat all ranks as one group, and blame those that have entered fewer collectives, or else fewer steps."""
-    inside = [observed for observed in live_ranks if observed.inside]
-    outside = [observed for observed in live_ranks if not observed.inside]
+    inside = [observed for observed in live_ranks if observed.is_in_collective]
+    outside = [observed for observed in live_ranks if not observed.is_in_collective]
     if inside and outside:
-        furthest = max(observed.row.coll_seq for observed in inside)
-        absent = [observed for observed in outside if observed.row.coll_seq < furthest]
+        furthest = max(observed.row.collectives_entered for observed in inside)
+        absent = [observed for observed in outside if observed.row.collectives_entered < furthest]
         if not absent:
             # The ranks outside have entered that collective too, and have left it. So nobody is missing from it.
             reason = f"{format_ranks(observed.rank for observed in outside)} advanced beyond the others"
             return Diagnosis("inconclusive", list(live_ranks), [], [reason])
-        return Diagnosis.among(live_ranks, "not-arrived", absent)
+        return Diagnosis.with_others_waiting(live_ranks, "not-arrived", absent)
 
-    if recorded and len({observed.row.coll_seq for observed in live_ranks}) > 1:
-        least = min(observed.row.coll_seq for observed in live_ranks)
+    if recorded and len({observed.row.collectives_entered for observed in live_ranks}) > 1:
+        least = min(observed.row.collectives_entered for observed in live_ranks)
         # Here either all ranks are inside a collective, or none is.
         kind = "behind" if inside else "not-arrived"
-        culprits = [observed for observed in live_ranks if observed.row.coll_seq == least]
-        return Diagnosis.among(live_ranks, kind, culprits)
+        culprits = [observed for observed in live_ranks if observed.row.collectives_entered == least]
+        return Diagnosis.with_others_waiting(live_ranks, kind, culprits)
 
     # The counts of collectives are equal or unknown, so compare the steps.
     if len({observed.row.step for observed in live_ranks}) > 1:
         least = min(observed.row.step for observed in live_ranks)
         culprits = [observed for observed in live_ranks if observed.row.step == least]
-        return Diagnosis.among(live_ranks, "behind", culprits)
+        return Diagnosis.with_others_waiting(live_ranks, "behind", culprits)
     return Diagnosis(_classify_uniform_stall(live_ranks, bool(inside)), list(live_ranks), [])
 
 
 def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Find the ranks that wait for nobody. Counts of sends and receives cannot be compared between ranks."""
-    outside = [observed for observed in live_ranks if not observed.inside]
+    outside = [observed for observed in live_ranks if not observed.is_in_collective]
     transferring = [observed for observed in live_ranks if observed.in_point_to_point]
     # A pipeline stage computes while its last send is pending, so only a receive shows that it waits.
-    sending = [observed for observed in transferring if observed.stages and observed.row.coll_op == "send"]
+    sending = [observed for observed in transferring if observed.pipeline_stages and observed.row.coll_op == "send"]
     # Blame the ranks that are least likely to be waiting.
     culprits = outside or sending or transferring
     named = {observed.rank for observed in culprits}
@@ -93,7 +97,7 @@ def _diagnose_point_to_point(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     # The culprits are clear if others wait for them, and they are outside any collective or there is only one.
     if waiting and (outside or len(culprits) == 1):
         return Diagnosis("not-arrived", culprits, waiting)
-    if waiting or any(observed.stages for observed in live_ranks):
+    if waiting or any(observed.pipeline_stages for observed in live_ranks):
         return Diagnosis("inconclusive", culprits, waiting, [list_by_collective(live_ranks)])
     return Diagnosis("stalled-in-collective", culprits, [])
 

@@ -36,7 +36,7 @@ _RESUME_SETTLE_S: Final = 1.5
 class HangDetector:
     """The hang detector of one attempt. It names suspects; the job state machine decides whether to end them.
 
-    The coordinator calls `look` several times a second with every rank's latest report. The detector reads nothing
+    The coordinator calls `check_ranks` several times a second with every rank's latest report. The detector reads nothing
     else, not even a clock, and returns an event only when its state changes.
 
     States::
@@ -55,15 +55,15 @@ class HangDetector:
 
     def __init__(self, watchdog: Watchdog, attempt: int, learned: LearnedTimings | None = None) -> None:
         self.limits = Limits(watchdog, learned)
-        self.collective = collective_limit(watchdog)
+        self.collective_wait_limit = collective_limit(watchdog)
         """Replaced by the caller once the timeouts of the script's process groups are known."""
-        self.stages: Mapping[int, Sequence[int]] = {}
+        self.pipeline_stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank. Set by the caller."""
-        self.waiting: Mapping[int, Wait] = {}
+        self.deliberate_waits: Mapping[int, Wait] = {}
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
-        self.meetings: Mapping[int, MeetingPosition] = {}
+        self.meeting_positions: Mapping[int, MeetingPosition] = {}
         """Each stalled rank's position in zrun's own exchanges. Set by the caller."""
-        self.session = False
+        self.uses_session = False
         """Whether the script uses Session. Set by the caller."""
         self.is_idle = False
         """Whether the ranks may be waiting for work, so that this time is no stall. Set by the caller."""
@@ -78,7 +78,7 @@ class HangDetector:
         self._first_step = self._learned_step = 0
         """The attempt's first step, and the newest step that `is_well` has learned from."""
 
-    def look(
+    def check_ranks(
         self,
         rows: Mapping[int, RankRow],
         now: float,
@@ -138,7 +138,9 @@ class HangDetector:
         # Work out which collective each stalled GPU waits in.
         positions = resolve_waits(rows, standings)
         unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
-        self._observer.learn(unfinished_rows, resumed_step, phase_names, has_suspicion=self._suspicion is not None)
+        self._observer.learn_durations(
+            unfinished_rows, resumed_step, phase_names, has_suspicion=self._suspicion is not None
+        )
 
         live_ranks = [
             self._observer.observe(
@@ -147,7 +149,7 @@ class HangDetector:
                 node=nodes.get(row.rank, ""),
                 own_phase=phase_names.get(row.rank, ""),
                 standings=positions.get(row.rank, ()),
-                stages=self.stages.get(row.rank, ()),
+                stages=self.pipeline_stages.get(row.rank, ()),
             )
             for row in unfinished_rows
         ]
@@ -167,11 +169,11 @@ class HangDetector:
             attempt=self._attempt,
             watchdog=self._watchdog,
             limits=self.limits,
-            collective=self.collective,
+            collective_wait_limit=self.collective_wait_limit,
             histories=self._observer.histories,
-            waiting=self.waiting,
-            meetings=self.meetings,
-            session=self.session,
+            deliberate_waits=self.deliberate_waits,
+            meeting_positions=self.meeting_positions,
+            uses_session=self.uses_session,
         )
 
         # Just after a suspension, some reports still show their ranks as stopped.
@@ -255,7 +257,7 @@ class HangDetector:
             self._suspended = False
             self._resumed_at = now
             for history in self._observer.histories.values():
-                history.runs_since = now
+                history.timer_restarted_at = now
             events.append(Suspended(self._attempt, stopped=False))
         return events
 
@@ -283,11 +285,11 @@ class HangDetector:
         calm = self._suspicion is None and not self._suspended
         return calm and self._first_step > 0 and step <= self._first_step + WARM_UP
 
-    def learned(self) -> LearnedTimings:
+    def learned_timings(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt's detector."""
-        return self.limits.learned()
+        return self.limits.learned_timings()
 
     @property
-    def standing(self) -> Suspected | None:
+    def active_suspicion(self) -> Suspected | None:
         """The latest suspicion that has not been withdrawn."""
         return self._suspicion.event if self._suspicion else None

@@ -5,7 +5,7 @@ device has reached. A stalled device that is ahead of another member of its grou
 reached the same collective, the communication itself is stuck and no rank can be singled out.
 
 For example, both hosts have enqueued all_reduce #20, but rank 0's GPU has reached #17 and rank 1's only #16.
-`resolve_waits` marks rank 0 as `inside` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
+`resolve_waits` marks rank 0 as `is_inside_collective` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
 device as stuck. The hang detector calls the two in that order.
 
 `standings` maps each rank to its *positions*, one for each process group. A position has the `sequence` number and `op`
@@ -59,7 +59,9 @@ def _mark_waits(positions: list[GroupPosition], reached_by_all: Mapping[int, int
 
     # The device waits in none of its other groups, whatever its host has entered there.
     others = [
-        replace(position, inside=False, blocking=False, oldest=None) for position in positions if position not in ahead
+        replace(position, is_inside_collective=False, is_caller_blocked=False, oldest_unfinished=None)
+        for position in positions
+        if position not in ahead
     ]
     # A rank's last position counts as its newest. So the order is: the host's, the device's, and then its waits.
     others.sort(key=lambda position: position.on_device)
@@ -72,14 +74,14 @@ def _is_known(position: GroupPosition, row: RankRow) -> bool:
     The heartbeat keeps only a rank's last RING_SLOTS collectives. A group without any among them is reported at 0,
     whatever its true count.
     """
-    return position.on_device or position.sequence > 0 or row.coll_seq <= RING_SLOTS
+    return position.on_device or position.sequence > 0 or row.collectives_entered <= RING_SLOTS
 
 
 def _inside_oldest(position: GroupPosition, oldest: int) -> GroupPosition:
     """Mark a position as waiting, and move it back to the collective numbered `oldest` if that one's `op` is known."""
-    # All collectives from `op_since` on had the position's `op`. The operations of earlier ones are unknown.
-    same_op = position.op_since <= oldest
-    return replace(position.back_to(oldest) if same_op else position, inside=True)
+    # All collectives from `same_op_from_sequence` on had the position's `op`. The operations of earlier ones are unknown.
+    same_op = position.same_op_from_sequence <= oldest
+    return replace(position.back_to(oldest) if same_op else position, is_inside_collective=True)
 
 
 def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
@@ -89,27 +91,27 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     """
     if not any(observed.device_stalled for observed in live_ranks):
         return None
-    # `recorded` says that zrun records the rank's collectives at all.
-    if not all(observed.standings and observed.recorded for observed in live_ranks):
+    # `records_collectives` says that zrun records the rank's collectives at all.
+    if not all(observed.group_positions and observed.records_collectives for observed in live_ranks):
         return None
     if mismatch := _find_mismatch(live_ranks):
         return mismatch
 
     # Follow the waits across the groups. The cause's `culprits` are the ranks at which they end.
-    cause = find_wait_cause({observed.rank: observed.standings for observed in live_ranks})
+    cause = find_wait_cause({observed.rank: observed.group_positions for observed in live_ranks})
     awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
-    # A rank is `blocked` if it waits for peers or for its device. An awaited rank that does neither is to blame.
-    if cause is not None and (culprits := [observed for observed in awaited if not observed.blocked]):
-        return Diagnosis.among(live_ranks, cause.kind, culprits, cause.because)
-    if unblocked := [observed for observed in live_ranks if not observed.blocked]:
+    # A rank is `awaits_peers_or_device` if it waits for peers or for its device. An awaited rank that does neither is to blame.
+    if cause is not None and (culprits := [observed for observed in awaited if not observed.awaits_peers_or_device]):
+        return Diagnosis.with_others_waiting(live_ranks, cause.kind, culprits, cause.because)
+    if unblocked := [observed for observed in live_ranks if not observed.awaits_peers_or_device]:
         return _diagnose_unseen_wait(live_ranks, unblocked)
 
     if cause is None:
         reason = "every device has reached the same collectives and none advances: a link or any of them may be stuck"
-        return Diagnosis.among(live_ranks, "stalled-in-collective", live_ranks, [reason])
+        return Diagnosis.with_others_waiting(live_ranks, "stalled-in-collective", live_ranks, [reason])
     # Every awaited rank is blocked itself. If it has not arrived, then its device is stuck before the collective.
     kind = "device-stuck" if cause.kind == "not-arrived" else cause.kind
-    return Diagnosis.among(live_ranks, kind, awaited, cause.because)
+    return Diagnosis.with_others_waiting(live_ranks, kind, awaited, cause.because)
 
 
 def _diagnose_unseen_wait(live_ranks: Sequence[ObservedRank], unblocked: list[ObservedRank]) -> Diagnosis:
@@ -119,10 +121,10 @@ def _diagnose_unseen_wait(live_ranks: Sequence[ObservedRank], unblocked: list[Ob
     """
     stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
     reason = f"the device of {stalled_ranks} is stalled, and others are not"
-    # Blame them only if all are past their timeout (`over`) and use no CPU. Otherwise they may still be working.
-    if all(observed.over and observed.row.cpu < IDLE_CPU for observed in unblocked):
-        return Diagnosis.among(live_ranks, "behind", unblocked, [reason])
-    return Diagnosis.among(live_ranks, "inconclusive", live_ranks, [reason])
+    # Blame them only if all are past their timeout (`is_past_timeout`) and use no CPU. Otherwise they may still be working.
+    if all(observed.is_past_timeout and observed.row.cpu_cores_used < IDLE_CPU for observed in unblocked):
+        return Diagnosis.with_others_waiting(live_ranks, "behind", unblocked, [reason])
+    return Diagnosis.with_others_waiting(live_ranks, "inconclusive", live_ranks, [reason])
 
 
 def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
@@ -140,7 +142,9 @@ def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
         slowest = min(position.sequence for position in members.values())
         # Move each device back to that collective. Leave out those whose operation there is no longer known.
         at_slowest = {
-            rank: position.back_to(slowest) for rank, position in members.items() if position.op_since <= slowest
+            rank: position.back_to(slowest)
+            for rank, position in members.items()
+            if position.same_op_from_sequence <= slowest
         }
         # A size of 0 is unknown, and must not count as a difference.
         known_size = max((position.bytes for position in at_slowest.values()), default=0)
@@ -154,7 +158,7 @@ def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
 
 def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     """Name the ranks whose collective differs from that of their group's majority, or else all that were compared."""
-    positions = compare_devices({observed.rank: observed.standings for observed in live_ranks})
+    positions = compare_devices({observed.rank: observed.group_positions for observed in live_ranks})
     cause = find_mismatch(positions)
     if cause is None:
         return None
@@ -162,12 +166,14 @@ def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     # Some members may not have been compared, so the majority is counted against all devices of the group.
     group = positions[cause.culprits[0]].group
     group_size = sum(
-        position.group == group and position.on_device for observed in live_ranks for position in observed.standings
+        position.group == group and position.on_device
+        for observed in live_ranks
+        for position in observed.group_positions
     )
     [(usual_op, usual_count)] = Counter(position.op for position in positions.values()).most_common(1)
     deviating_ranks = {rank for rank, position in positions.items() if position.op != usual_op}
     has_majority = 2 * usual_count > group_size
     blamed_ranks = deviating_ranks if deviating_ranks and has_majority else positions.keys()
     culprits = [observed for observed in live_ranks if observed.rank in blamed_ranks]
-    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, cause.because)
-    return replace(diagnosis, certain=True, sides=cause.sides)
+    diagnosis = Diagnosis.with_others_waiting(live_ranks, "mismatched", culprits, cause.because)
+    return replace(diagnosis, certain=True, one_rank_per_side=cause.one_rank_per_side)

@@ -20,21 +20,21 @@ _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node
 class ObservedRank:
     """One live rank as observed in the current check.
 
-    `inside`, `awaits_peers` and `blocked` say that it appears to wait, and each includes the one before. They hold for
-    an asynchronous collective too, during which the script runs on. Only `is_held` rules that out.
+    `is_in_collective`, `awaits_peers` and `awaits_peers_or_device` say that it appears to wait, and each includes the one before. They hold for
+    an asynchronous collective too, during which the script runs on. Only `is_certainly_blocked` rules that out.
     """
 
     row: RankRow
-    """Its latest heartbeat, in which `coll_seq` counts the collectives that it has entered."""
+    """Its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered."""
     node: str
-    quiet_s: float
+    no_progress_s: float
     """Seconds since its last progress, excluding time in which it was stopped or not observable."""
     limit: Limit
-    own_phase: str = ""
+    custom_phase_name: str = ""
     """The name of its custom phase, if it is in one."""
-    standings: Sequence[GroupPosition] = ()
+    group_positions: Sequence[GroupPosition] = ()
     """Its position in each process group, most recent last; empty until its agent reports them."""
-    stages: Sequence[int] = ()
+    pipeline_stages: Sequence[int] = ()
     """The pipeline stages that it runs."""
 
     @property
@@ -42,9 +42,9 @@ class ObservedRank:
         return self.row.rank
 
     @property
-    def inside(self) -> bool:
+    def is_in_collective(self) -> bool:
         """Whether it is inside a collective, on its host or on its stalled device."""
-        if self.device_stalled and any(standing.inside for standing in self.standings):
+        if self.device_stalled and any(standing.is_inside_collective for standing in self.group_positions):
             return True
         return RowFlag.IN_COLLECTIVE in self.row.flags
 
@@ -59,34 +59,34 @@ class ObservedRank:
     @property
     def awaits_peers(self) -> bool:
         """It is in a collective, or in a *meeting*, one of zrun's own exchanges among all ranks."""
-        return self.inside or self.row.meeting
+        return self.is_in_collective or self.row.is_in_meeting
 
     @property
-    def blocked(self) -> bool:
+    def awaits_peers_or_device(self) -> bool:
         """It waits for other ranks or for its device, so CPU time may be mere spinning."""
         return self.awaits_peers or self.device_stalled
 
     @property
-    def is_held(self) -> bool:
+    def is_certainly_blocked(self) -> bool:
         """It certainly runs none of the script's code: it is in a meeting, or in a call of a blocking collective."""
-        return self.row.meeting or any(standing.blocking for standing in self.standings)
+        return self.row.is_in_meeting or any(standing.is_caller_blocked for standing in self.group_positions)
 
     @property
-    def recorded(self) -> bool:
+    def records_collectives(self) -> bool:
         """Whether its collectives are recorded."""
         return RowFlag.RECORDER in self.row.flags
 
     @property
-    def place(self) -> str:
+    def collective_label(self) -> str:
         """The collective that it waits in, or else its latest, such as `all_reduce #17`."""
         if self.in_point_to_point:
             return self.row.coll_op
-        return name_collective(self.row.coll_op, self.row.coll_seq, self.standings)
+        return name_collective(self.row.coll_op, self.row.collectives_entered, self.group_positions)
 
     @property
-    def over(self) -> bool:
+    def is_past_timeout(self) -> bool:
         """Whether it has made no progress for the whole limit of its phase."""
-        return self.quiet_s >= self.limit.seconds
+        return self.no_progress_s >= self.limit.seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,15 +108,15 @@ class Diagnosis:
     The checks add stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
     """
     culprits: Sequence[ObservedRank]
-    waiting: Sequence[ObservedRank]
+    waiting_ranks: Sequence[ObservedRank]
     because: Sequence[str] = ()
     certain: bool = False
     """The culprits cannot unblock themselves."""
-    sides: Sequence[int] = ()
+    one_rank_per_side: Sequence[int] = ()
     """In a deadlock or mismatch, one rank of each party."""
 
     @classmethod
-    def among(
+    def with_others_waiting(
         cls,
         live_ranks: Sequence[ObservedRank],
         kind: str,
@@ -133,7 +133,7 @@ class Diagnosis:
         return len(self.culprits) > 1 and self.kind not in _INDIVIDUAL_EVIDENCE
 
     @property
-    def free(self) -> list[ObservedRank]:
+    def unblocked_culprits(self) -> list[ObservedRank]:
         """The culprits that neither a collective nor their device keeps from running the script's code."""
         # If other ranks have overtaken a culprit, the collective that it is inside counts as an asynchronous one.
         is_overtaken = self.kind in {"behind", "inconclusive"}
@@ -142,7 +142,7 @@ class Diagnosis:
             if culprit.device_stalled:
                 continue
             # A pipeline stage can compute during a send or receive.
-            is_pipeline_transfer = bool(culprit.stages) and culprit.in_point_to_point
-            if not culprit.inside or is_overtaken or is_pipeline_transfer:
+            is_pipeline_transfer = bool(culprit.pipeline_stages) and culprit.in_point_to_point
+            if not culprit.is_in_collective or is_overtaken or is_pipeline_transfer:
                 free_ranks.append(culprit)
         return free_ranks

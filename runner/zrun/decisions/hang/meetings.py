@@ -32,7 +32,7 @@ def consider_meetings(
     `positions` says how many meetings each rank has `completed`. Its `channel` identifies the rank's current meeting,
     and is 0 if the rank is in none that is counted.
     """
-    in_meeting = [observed for observed in live_ranks if observed.row.meeting]
+    in_meeting = [observed for observed in live_ranks if observed.row.is_in_meeting]
     if not in_meeting:
         return diagnosis
     if _are_comparable(live_ranks, positions):
@@ -41,7 +41,7 @@ def consider_meetings(
             return proof
 
     # The diagnosis stands if no rank is absent, or if it blames only absent ranks anyway.
-    if len(in_meeting) == len(live_ranks) or not any(culprit.row.meeting for culprit in diagnosis.culprits):
+    if len(in_meeting) == len(live_ranks) or not any(culprit.row.is_in_meeting for culprit in diagnosis.culprits):
         return diagnosis
     return _reconsider_blame(diagnosis, live_ranks)
 
@@ -49,21 +49,23 @@ def consider_meetings(
 def _reconsider_blame(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Correct a diagnosis that blames a rank in a meeting, although that rank is waiting for absent ones.
 
-    A rank is `blocked` if it waits in a meeting, in a collective or for a stalled GPU.
+    A rank is `awaits_peers_or_device` if it waits in a meeting, in a collective or for a stalled GPU.
     """
-    absent = [observed for observed in live_ranks if not observed.row.meeting]
-    absent_and_blamed = [culprit for culprit in diagnosis.culprits if not culprit.row.meeting]
-    absent_and_blocked = [observed for observed in absent if observed.blocked]
+    absent = [observed for observed in live_ranks if not observed.row.is_in_meeting]
+    absent_and_blamed = [culprit for culprit in diagnosis.culprits if not culprit.row.is_in_meeting]
+    absent_and_blocked = [observed for observed in absent if observed.awaits_peers_or_device]
     if absent_and_blocked and not absent_and_blamed:
         # The ranks inside and outside the meeting seem to wait for each other, though that is not proved.
         return _diagnose_skipped_collective(live_ranks, ahead=absent_and_blocked, skipped=diagnosis.culprits)
 
     # A rank that waits for nothing is the likeliest cause.
-    not_waiting = [culprit for culprit in absent_and_blamed if not culprit.blocked]
+    not_waiting = [culprit for culprit in absent_and_blamed if not culprit.awaits_peers_or_device]
     culprits = not_waiting or absent_and_blamed or absent
     if culprits[0].device_stalled:
-        return Diagnosis.among(live_ranks, "device-stuck", culprits)
-    return Diagnosis.among(live_ranks, "behind" if culprits[0].blocked else "not-arrived", culprits)
+        return Diagnosis.with_others_waiting(live_ranks, "device-stuck", culprits)
+    return Diagnosis.with_others_waiting(
+        live_ranks, "behind" if culprits[0].awaits_peers_or_device else "not-arrived", culprits
+    )
 
 
 def _are_comparable(live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]) -> bool:
@@ -72,7 +74,8 @@ def _are_comparable(live_ranks: Sequence[ObservedRank], positions: Mapping[int, 
     A rank that is not blocked may be saving. One with fewer meetings is about to leave its last.
     """
     if not all(
-        observed.blocked and observed.quiet_s >= _SETTLED_S and observed.rank in positions for observed in live_ranks
+        observed.awaits_peers_or_device and observed.no_progress_s >= _SETTLED_S and observed.rank in positions
+        for observed in live_ranks
     ):
         return False
     return len({positions[observed.rank].completed for observed in live_ranks}) == 1
@@ -91,8 +94,8 @@ def _prove_different_meetings(
 
     reason = f"different waits of zrun's for all ranks: {'; '.join(map(format_ranks, ranks_by_channel.values()))}"
     culprits = [observed for observed in live_ranks if positions[observed.rank].channel]
-    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, [reason])
-    return replace(diagnosis, certain=True, sides=[ranks[0] for ranks in ranks_by_channel.values()])
+    diagnosis = Diagnosis.with_others_waiting(live_ranks, "mismatched", culprits, [reason])
+    return replace(diagnosis, certain=True, one_rank_per_side=[ranks[0] for ranks in ranks_by_channel.values()])
 
 
 def _prove_skipped_collective(
@@ -104,12 +107,12 @@ def _prove_skipped_collective(
         observed for observed in live_ranks if positions[observed.rank].channel and not observed.device_stalled
     ]
     # Without a record of every rank's collectives, nothing shows that one was skipped.
-    if not in_meeting or not all(observed.recorded for observed in live_ranks):
+    if not in_meeting or not all(observed.records_collectives for observed in live_ranks):
         return None
     reached = _find_least_sequences(in_meeting)
     # If a rank in the meeting has finished its training, it will join no collective of a later step.
     last_step = min(
-        (observed.row.step for observed in in_meeting if observed.own_phase == AFTER_TRAINING), default=None
+        (observed.row.step for observed in in_meeting if observed.custom_phase_name == AFTER_TRAINING), default=None
     )
 
     # If a rank went to the meeting after collective 16 of a group, a rank that waits in number 17 is ahead.
@@ -127,10 +130,10 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
     """Return, for each process group of these ranks, the newest collective that all of them have entered."""
     least: dict[int, int] = {}
     for observed in ranks:
-        # A rank's `standings` are its newest collective in each process group, the most recent last.
-        for standing in observed.standings:
+        # A rank's `group_positions` are its newest collective in each process group, the most recent last.
+        for standing in observed.group_positions:
             # The heartbeat keeps only the last RING_SLOTS collectives, and reports a group without any of them at 0.
-            is_forgotten = not standing.sequence and observed.row.coll_seq > RING_SLOTS
+            is_forgotten = not standing.sequence and observed.row.collectives_entered > RING_SLOTS
             if not is_forgotten:
                 least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
     return least
@@ -141,11 +144,11 @@ def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: 
 
     `last_step` is set if a rank in the meeting has finished its training with that step.
     """
-    if observed.row.meeting or not observed.standings:
+    if observed.row.is_in_meeting or not observed.group_positions:
         return None
-    newest = observed.standings[-1]
+    newest = observed.group_positions[-1]
     # A send or a receive involves only one peer, which need not be in the meeting.
-    if not newest.inside or newest.op in POINT_TO_POINT:
+    if not newest.is_inside_collective or newest.op in POINT_TO_POINT:
         return None
     if position.collective_in_background:  # it does not hold up the rank, as with an asynchronous save
         return None
@@ -155,7 +158,7 @@ def _find_awaited(observed: ObservedRank, position: MeetingPosition, last_step: 
     # On the host, an asynchronous collective such as DDP's proves nothing, because the rank may not be waiting for it.
     # The exception is a rank that trains beyond `last_step`: it needs the other ranks to complete that step.
     trains_on = last_step is not None and observed.row.step > last_step and RowFlag.IN_LOADER not in observed.row.flags
-    return newest if newest.blocking or trains_on else None
+    return newest if newest.is_caller_blocked or trains_on else None
 
 
 def _diagnose_skipped_collective(
@@ -163,9 +166,9 @@ def _diagnose_skipped_collective(
 ) -> Diagnosis:
     """Blame the smaller party: the ranks `ahead` in a collective, or those that have `skipped` it."""
     reason = (
-        f"different collectives: {format_ranks(observed.rank for observed in ahead)} {ahead[0].place}; "
+        f"different collectives: {format_ranks(observed.rank for observed in ahead)} {ahead[0].collective_label}; "
         f"{format_ranks(observed.rank for observed in skipped)} went on without it"
     )
     culprits = ahead if len(ahead) <= len(skipped) else skipped
-    diagnosis = Diagnosis.among(live_ranks, "mismatched", culprits, [reason])
-    return replace(diagnosis, sides=sorted({ahead[0].rank, skipped[0].rank}))
+    diagnosis = Diagnosis.with_others_waiting(live_ranks, "mismatched", culprits, [reason])
+    return replace(diagnosis, one_rank_per_side=sorted({ahead[0].rank, skipped[0].rank}))

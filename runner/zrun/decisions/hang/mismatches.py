@@ -45,7 +45,11 @@ def find_mismatch(members: Mapping[int, GroupPosition]) -> WaitCause | None:
             continue
         because = (f"{difference}: {format_parties(parties)}",)
         return WaitCause(
-            "mismatched", tuple(sorted(at_sequence)), because, certain=True, sides=first_rank_of_each(parties)
+            "mismatched",
+            tuple(sorted(at_sequence)),
+            because,
+            certain=True,
+            one_rank_per_side=first_rank_of_each(parties),
         )
     return None
 
@@ -57,11 +61,13 @@ def prove_mismatch(standings: Standings) -> WaitCause | None:
     """
     for members in _by_group(standings):
         reached_by_all = min(position.sequence for position in members.values())
-        # `oldest` without `inside` means that the rank has left an asynchronous collective unfinished, and gone on.
+        # `oldest_unfinished` without `is_inside_collective` means that the rank has left an asynchronous collective unfinished, and gone on.
         oldest = {
-            rank: position.first_unfinished for rank, position in members.items() if position.inside or position.oldest
+            rank: position.first_unfinished
+            for rank, position in members.items()
+            if position.is_inside_collective or position.oldest_unfinished
         }
-        newest = {rank: position for rank, position in members.items() if position.inside}
+        newest = {rank: position for rank, position in members.items() if position.is_inside_collective}
         # A rank may have several collectives in flight, of which only the oldest and the newest are known.
         for pending in (oldest, newest):
             mismatch = find_mismatch(
@@ -73,7 +79,9 @@ def prove_mismatch(standings: Standings) -> WaitCause | None:
             # The difference proves a hang only if a rank waits for the result. That is so if one is known to be
             # blocked, or if none has gone on to finish a collective in another group.
             parties = [members[rank] for rank in mismatch.culprits]
-            if any(position.blocking for position in parties) or all(position.inside for position in parties):
+            if any(position.is_caller_blocked for position in parties) or all(
+                position.is_inside_collective for position in parties
+            ):
                 return mismatch
     return None
 

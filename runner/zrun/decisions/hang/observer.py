@@ -2,7 +2,7 @@
 
 The input is a rank's `row`, its latest heartbeat. That includes the process's `state` as `ps` shows it: T is stopped by
 a signal, and D is uninterruptible sleep. The output is an `ObservedRank`. If steps may take 30 s and the rank has been
-stuck for 40 s, its `quiet_s` is 40, and it is `over` its `limit`.
+stuck for 40 s, its `no_progress_s` is 40, and it is `is_past_timeout` its `limit`.
 """
 
 import math
@@ -36,14 +36,14 @@ class RankHistory:
     """Its first step in this attempt, or 0 before that."""
     phase: Phase = Phase.BOOT
     phase_age_s: float = 0.0
-    quiet_s: float = 0.0
+    no_progress_s: float = 0.0
     stopped: bool = False
-    runs_since: float = -math.inf
+    timer_restarted_at: float = -math.inf
     """When its timer last started over, as after a suspension. No stall counts from before then."""
     finished_at: float = math.inf
     files_moved_at: float = -math.inf
     active_at: float = -math.inf
-    own_phase: str = ""
+    custom_phase_name: str = ""
     rate: CollectiveRate = field(default_factory=CollectiveRate)
     """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
 
@@ -51,7 +51,7 @@ class RankHistory:
 class RankObserver:
     """Remembers each rank from one check to the next, and teaches `limits` how long steps and phases take.
 
-    In each check, the detector calls `update_history`, `learn`, `observe` for each rank, and `adjust_limits`.
+    In each check, the detector calls `update_history`, `learn_durations`, `observe` for each rank, and `adjust_limits`.
     """
 
     def __init__(self, watchdog: Watchdog, limits: Limits) -> None:
@@ -68,13 +68,13 @@ class RankObserver:
 
     def restart_timers(self, ranks: Iterable[int], now: float) -> None:
         for rank in ranks:
-            self.histories.setdefault(rank, RankHistory()).runs_since = now
+            self.histories.setdefault(rank, RankHistory()).timer_restarted_at = now
 
     def update_history(self, rows: Mapping[int, RankRow], now: float) -> None:
         for rank, row in rows.items():
             history = self.histories.setdefault(rank, RankHistory())
             if history.stopped and row.state != "T":
-                history.runs_since = now
+                history.timer_restarted_at = now
             history.stopped = row.state == "T"
             if RowFlag.IO_MOVING in row.flags:
                 history.files_moved_at = now
@@ -83,7 +83,7 @@ class RankObserver:
             if not row.step:
                 history.rate.record(row, now)
 
-    def learn(
+    def learn_durations(
         self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str], *, has_suspicion: bool
     ) -> None:
         """Learn durations from the slowest rank. `names` are those of the ranks' custom phases.
@@ -104,7 +104,7 @@ class RankObserver:
                 longest_step_s = max(longest_step_s, row.step_s)
                 # The limit must also cover the quiet time seen at the previous check, unless that may be a hang.
                 if history.phase is Phase.STEP and not has_suspicion:
-                    longest_step_s = max(longest_step_s, history.quiet_s)
+                    longest_step_s = max(longest_step_s, history.no_progress_s)
             history.step = row.step
             self._learn_phase(history, row, names.get(row.rank, ""))
 
@@ -113,12 +113,12 @@ class RankObserver:
 
     def _learn_phase(self, history: RankHistory, row: RankRow, own_phase: str) -> None:
         """Note the rank's phase. If it has left an evaluation, a save or a custom phase, learn how long that took."""
-        if (row.phase, own_phase) != (history.phase, history.own_phase) and history.phase in _OUTSIDE_STEPS:
+        if (row.phase, own_phase) != (history.phase, history.custom_phase_name) and history.phase in _OUTSIDE_STEPS:
             # The phase may have gone on for up to a second after the last report that showed it.
-            self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.own_phase)
+            self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.custom_phase_name)
         history.phase = row.phase
         history.phase_age_s = row.phase_age_s
-        history.own_phase = own_phase
+        history.custom_phase_name = own_phase
 
     def observe(
         self,
@@ -135,22 +135,32 @@ class RankObserver:
         Entering or leaving a collective counts as progress. The keyword arguments are fields of the result.
         """
         history = self.histories[row.rank]
-        quiet = row.age_s
-        if RowFlag.RECORDER in row.flags and row.coll_seq:  # collectives are recorded, and it has entered one
+        quiet = row.progress_age_s
+        if (
+            RowFlag.RECORDER in row.flags and row.collectives_entered
+        ):  # collectives are recorded, and it has entered one
             quiet = min(quiet, row.coll_age_s)
-        history.quiet_s = min(quiet, now - history.runs_since)
+        history.no_progress_s = min(quiet, now - history.timer_restarted_at)
 
-        computes = row.cpu >= _WORKING_CPU and quiet >= _CPU_WINDOW_S
+        computes = row.cpu_cores_used >= _WORKING_CPU and quiet >= _CPU_WINDOW_S
         if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
             history.active_at = now
 
         is_warming_up = row.step < history.first_step + WARM_UP
         limit = self._limits.of(row.phase, is_warming_up, own_phase)
-        return ObservedRank(row, node, history.quiet_s, limit, own_phase=own_phase, standings=standings, stages=stages)
+        return ObservedRank(
+            row,
+            node,
+            history.no_progress_s,
+            limit,
+            custom_phase_name=own_phase,
+            group_positions=standings,
+            pipeline_stages=stages,
+        )
 
     def adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
         """Replace the phase's limit where it does not fit: in a loop that shows no steps, and after the training."""
-        if any(observed.inside for observed in live_ranks):  # some rank is inside a collective
+        if any(observed.is_in_collective for observed in live_ranks):  # some rank is inside a collective
             live_ranks = [
                 observed if observed.row.step else self._with_stepless_limit(observed, now) for observed in live_ranks
             ]
@@ -164,10 +174,10 @@ class RankObserver:
         history = self.histories[observed.rank]
         limit = history.rate.limit()
         is_in_setup = observed.row.phase in {Phase.BOOT, Phase.SETUP}
-        if limit is None or observed.over or self._setup_is_explicit or not is_in_setup:
+        if limit is None or observed.is_past_timeout or self._setup_is_explicit or not is_in_setup:
             return observed
-        history.quiet_s = min(history.quiet_s, history.rate.idle_s(now))
-        return replace(observed, quiet_s=history.quiet_s, limit=limit)
+        history.no_progress_s = min(history.no_progress_s, history.rate.idle_s(now))
+        return replace(observed, no_progress_s=history.no_progress_s, limit=limit)
 
     def _with_post_training_limit(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
         """Extend the timeout for post-training work, such as a final test or an upload.

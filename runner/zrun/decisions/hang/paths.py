@@ -5,7 +5,7 @@ The coordinator journals the groups. root_cause/disagreement.py decides whether 
 With an all-reduce under `if rank == 0`, for example, one `RankPath` has rank 0 in all_reduce, and another has ranks 1
 to 3 in the barrier that follows. `rows` are the ranks' heartbeats, and `standings` has each rank's newest collective in
 each process group. That is a *position*, with the collective's `sequence` number in its group, and whether the rank is
-still `inside` it.
+still `is_inside_collective` it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -55,7 +55,7 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
 def _may_have_run_ahead(row: RankRow, position: GroupPosition, newest_positions: Iterable[GroupPosition]) -> bool:
     """Return whether the rank's Python code may be past the line that called the collective at `position`."""
     # A rank that has reported an error has left the call by raising, and not by going on.
-    has_returned = not position.inside and RowFlag.ERROR_REPORT not in row.flags
+    has_returned = not position.is_inside_collective and RowFlag.ERROR_REPORT not in row.flags
     has_called_next = any(newest.previous is position for newest in newest_positions)
     # For a GPU, the call only enqueues the collective, and returns at once.
     return position.on_device or has_returned or has_called_next
@@ -77,7 +77,7 @@ def _find_waits(standings: Standings) -> dict[int, GroupPosition]:
     waits = {}
     for rank, positions in standings.items():
         for position in positions:  # the most recently used group comes last
-            if position.inside or position.sequence > reached_by_all.get(position.group, 0):
+            if position.is_inside_collective or position.sequence > reached_by_all.get(position.group, 0):
                 # Of several asynchronous collectives in a group, the oldest unfinished one holds up the others.
                 waits[rank] = position.first_unfinished
     return waits

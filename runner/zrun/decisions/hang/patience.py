@@ -120,7 +120,7 @@ def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
     An attempt that took 60 s to start, then ran 100 steps in 1000 s and has saved 80 of them, costs 60 + 200 s. The
     time since the last progress (`blind_s`) does not count.
     """
-    attempt = job.current
+    attempt = job.latest_attempt
     if attempt is None:
         return 0.0
 

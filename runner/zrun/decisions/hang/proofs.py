@@ -1,7 +1,7 @@
 """The hang detector's checks that prove a hang at once: a stopped rank, an early exit, and a failed communicator.
 
 `live_ranks` are the ranks that have not finished. Each has its latest heartbeat as `row`, and its time without progress
-as `quiet_s`. A rank `awaits_peers` if it is `inside` a collective, or in one of zrun's own exchanges among the ranks.
+as `no_progress_s`. A rank `awaits_peers` if it is `is_in_collective` a collective, or in one of zrun's own exchanges among the ranks.
 """
 
 from collections import Counter
@@ -40,7 +40,7 @@ def check_stopped(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> 
     are_whole_nodes = frozen == set(stopped_by_node) and len({observed.node for observed in live_ranks}) > 1
     diagnosis = Diagnosis("node-frozen" if are_whole_nodes else "stopped", stopped, rest)
 
-    waiting = [observed for observed in rest if observed.inside]
+    waiting = [observed for observed in rest if observed.is_in_collective]
     place = collective_of(diagnosis) if waiting else None
     arrived = waiting + _in_same_collective(stopped, waiting)
     others = f"; {len(arrived)} of {len(live_ranks)} ranks in {place}" if place else ""
@@ -70,12 +70,13 @@ def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[Observe
 
     The heartbeats are compared too, because a stop is reported before all ranks' positions in their groups are.
     """
-    places = {observed.place for observed in waiting}
-    entries = {(observed.row.coll_op, observed.row.coll_seq) for observed in waiting}
+    places = {observed.collective_label for observed in waiting}
+    entries = {(observed.row.coll_op, observed.row.collectives_entered) for observed in waiting}
     return [
         observed
         for observed in ranks
-        if observed.inside and (observed.place in places or (observed.row.coll_op, observed.row.coll_seq) in entries)
+        if observed.is_in_collective
+        and (observed.collective_label in places or (observed.row.coll_op, observed.row.collectives_entered) in entries)
     ]
 
 
@@ -98,7 +99,7 @@ def check_early_exit(
     since_exit_s = now - max(context.histories[row.rank].finished_at for row in finished_rows)
     if since_exit_s < window:
         return None
-    shortest_wait_s = min(min(observed.quiet_s, observed.row.coll_age_s) for observed in live_ranks)
+    shortest_wait_s = min(min(observed.no_progress_s, observed.row.coll_age_s) for observed in live_ranks)
     if shortest_wait_s < window:
         return None
 
@@ -122,7 +123,9 @@ def check_communicator(
 ) -> Suspicion | None:
     """Detect a failed communicator, which never recovers. The rank that logs the error need not be its cause."""
     failed = [
-        observed.rank for observed in live_ranks if observed.rank in errors and observed.quiet_s >= _ERROR_SETTLE_S
+        observed.rank
+        for observed in live_ranks
+        if observed.rank in errors and observed.no_progress_s >= _ERROR_SETTLE_S
     ]
     if not failed:
         return None

@@ -1,6 +1,6 @@
 """Puts the diagnosis of a stall into one line, the *roll call*: `3 of 4 ranks in all_reduce #17; rank 2 missing`.
 
-A rank's `row` is its latest heartbeat, in which `coll_seq` counts the collectives that it has entered. `meeting` says
+A rank's `row` is its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered. `is_in_meeting` says
 that it is in one of zrun's own exchanges among all ranks, and not in a collective of the script.
 """
 
@@ -24,7 +24,7 @@ _MAX_LISTED_RANKS: Final = 4
 def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     """Summarize a stall: `3 of 4 ranks in all_reduce #17; rank 2 missing (phase step, step 41, batch …)`."""
     culprits = diagnosis.culprits
-    waiting = diagnosis.waiting
+    waiting = diagnosis.waiting_ranks
     because = "; ".join(diagnosis.because)
     who = format_ranks(observed.rank for observed in culprits)
     others = f"{len(_without_bystanders(waiting))} of {total} ranks"
@@ -33,22 +33,22 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
         who_or_all = f"all {total} ranks" if total > 1 else "the only rank"
 
     place = collective_of(diagnosis)
-    duration = f"{min(observed.quiet_s for observed in culprits):.1f} s"
+    duration = f"{min(observed.no_progress_s for observed in culprits):.1f} s"
     details = format_details(culprits)
     first_details = format_details(culprits[:1])  # for the kinds in which all culprits are in the same situation
 
     match diagnosis.kind:
         case "not-arrived" if place:
-            verb = "in" if any(observed.blocked for observed in waiting) else "past the entry of"
+            verb = "in" if any(observed.awaits_peers_or_device for observed in waiting) else "past the entry of"
             return f"{others} {verb} {place}; {who} missing{details}"
-        case "not-arrived" | "behind" if waiting and all(observed.row.meeting for observed in waiting):
+        case "not-arrived" | "behind" if waiting and all(observed.row.is_in_meeting for observed in waiting):
             return f"{others} waiting; {who} missing{details}"
-        case "behind" if place and culprits[0].inside and RowFlag.GIL_HELD in culprits[0].row.flags:
+        case "behind" if place and culprits[0].is_in_collective and RowFlag.GIL_HELD in culprits[0].row.flags:
             # Without the GIL, the rank cannot record that it has left its last collective.
             return f"{others} in {place}; {who} missing{details}"
-        case "behind" if place and culprits[0].inside:
-            return f"{others} in {place}; {who} still in {culprits[0].place}{details}"
-        case "device-stuck" if all(observed.row.meeting for observed in waiting):
+        case "behind" if place and culprits[0].is_in_collective:
+            return f"{others} in {place}; {who} still in {culprits[0].collective_label}{details}"
+        case "device-stuck" if all(observed.row.is_in_meeting for observed in waiting):
             return f"the device of {who} is stuck{details}"
         case "device-stuck":
             return f"{others} in {place}; the device of {who} is stuck before it{details}"
@@ -76,18 +76,18 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
 
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
-    place = _most_common_collective(diagnosis.waiting)
+    place = _most_common_collective(diagnosis.waiting_ranks)
     # The culprits' last collective is worth naming only if one of them is still blocked.
-    if place is None and any(culprit.blocked for culprit in diagnosis.culprits):
+    if place is None and any(culprit.awaits_peers_or_device for culprit in diagnosis.culprits):
         return _most_common_collective(diagnosis.culprits)
     return place
 
 
 def _most_common_collective(ranks: Sequence[ObservedRank]) -> str | None:
     places = Counter(
-        observed.place
+        observed.collective_label
         for observed in _without_bystanders(ranks)
-        if observed.recorded and observed.row.coll_seq and not observed.row.meeting
+        if observed.records_collectives and observed.row.collectives_entered and not observed.row.is_in_meeting
     )
     return places.most_common(1)[0][0] if places else None
 
@@ -97,14 +97,18 @@ def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]
 
     A rank whose device is stalled outside any collective, as behind a receive, is left out if others are inside one.
     """
-    if not any(observed.inside for observed in group):
+    if not any(observed.is_in_collective for observed in group):
         return group
-    return [observed for observed in group if observed.inside or not observed.device_stalled]
+    return [observed for observed in group if observed.is_in_collective or not observed.device_stalled]
 
 
 def _format_sides(diagnosis: Diagnosis) -> str:
     """Format the details of one rank from each side of a deadlock or mismatch, or else those of the culprits."""
-    sides = [observed for observed in (*diagnosis.culprits, *diagnosis.waiting) if observed.rank in diagnosis.sides]
+    sides = [
+        observed
+        for observed in (*diagnosis.culprits, *diagnosis.waiting_ranks)
+        if observed.rank in diagnosis.one_rank_per_side
+    ]
     return format_details(sorted(sides, key=lambda observed: observed.rank) or diagnosis.culprits)
 
 
@@ -121,7 +125,7 @@ def format_details(group: Sequence[ObservedRank]) -> str:
 def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPosition] = ()) -> str:
     """Describe one rank: `rank 2: alive, phase step, step 41, batch …, in all_reduce #17, …`."""
     # The node and the limit are placeholders, which the description does not use.
-    observed = ObservedRank(row, "", row.age_s, Limit("", 0.0, ""), own_phase, standings)
+    observed = ObservedRank(row, "", row.progress_age_s, Limit("", 0.0, ""), own_phase, standings)
     if RowFlag.FAILED in row.flags:
         state = "failed"
     elif RowFlag.FINISHED in row.flags:
@@ -131,17 +135,17 @@ def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPo
     else:
         state = "absent"
 
-    where = f"in {observed.place}" if observed.inside else "in no collective"
-    if row.coll_seq and not observed.inside:
-        where += f" (last {observed.place})"
-    return f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, last progress {row.age_s:.1f} s before"
+    where = f"in {observed.collective_label}" if observed.is_in_collective else "in no collective"
+    if row.collectives_entered and not observed.is_in_collective:
+        where += f" (last {observed.collective_label})"
+    return f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, last progress {row.progress_age_s:.1f} s before"
 
 
 def _describe_position(observed: ObservedRank) -> str:
     row = observed.row
-    parts = [f"phase {observed.own_phase or row.phase.label}"]
-    if observed.stages:
-        parts.insert(0, f"pipeline stage {' or '.join(map(str, observed.stages))}")
+    parts = [f"phase {observed.custom_phase_name or row.phase.label}"]
+    if observed.pipeline_stages:
+        parts.insert(0, f"pipeline stage {' or '.join(map(str, observed.pipeline_stages))}")
     # `row.state` is the process's state in /proc: T is stopped, D is uninterruptible sleep, and R is running.
     if observed.device_stalled and row.state != "T":
         return f"{', '.join(parts)}, device stalled, host at step {row.step}"
@@ -159,8 +163,8 @@ def _describe_position(observed: ObservedRank) -> str:
         parts.append("in uninterruptible sleep")
     elif row.state == "T":
         parts.append(f"stopped for {row.stopped_s:.1f} s")
-    elif row.cpu >= (IDLE_CPU if row.state == "R" else BUSY_CPU):  # a loaded host gives no rank a full core
-        parts.append(f"busy with {row.cpu:.1f} cores")
+    elif row.cpu_cores_used >= (IDLE_CPU if row.state == "R" else BUSY_CPU):  # a loaded host gives no rank a full core
+        parts.append(f"busy with {row.cpu_cores_used:.1f} cores")
     return ", ".join(parts)
 
 
@@ -168,5 +172,5 @@ def list_by_collective(group: Sequence[ObservedRank]) -> str:
     """List the ranks by their collective: `rank 0 in all_reduce #17; rank 1 in broadcast #17`."""
     places: dict[str, list[int]] = {}
     for observed in group:
-        places.setdefault(observed.place, []).append(observed.rank)
+        places.setdefault(observed.collective_label, []).append(observed.rank)
     return "; ".join(f"{format_ranks(ranks)} in {place}" for place, ranks in places.items())

@@ -36,14 +36,14 @@ def classify_hang(diagnosis: Diagnosis) -> str:
 
 def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
     """When no collective identifies a culprit, select the ranks in state D or blocked on the GIL."""
-    if diagnosis.waiting or diagnosis.kind != "all-stuck":
+    if diagnosis.waiting_ranks or diagnosis.kind != "all-stuck":
         return diagnosis
 
     uninterruptible = [observed for observed in diagnosis.culprits if observed.row.state == "D"]
     gil_blocked = [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags]
     for stuck in (uninterruptible, gil_blocked):
         if stuck and len(stuck) < len(diagnosis.culprits):
-            return Diagnosis.among(diagnosis.culprits, "behind", stuck)
+            return Diagnosis.with_others_waiting(diagnosis.culprits, "behind", stuck)
     return diagnosis
 
 
@@ -51,9 +51,13 @@ def find_second_signs(diagnosis: Diagnosis, limit: Limit) -> list[str]:
     """Describe the evidence that corroborates the lack of progress."""
     signs = list(diagnosis.because)
     min_wait_s = min(1.0, limit.seconds / 2)
-    if diagnosis.waiting and not signs and all(observed.quiet_s >= min_wait_s for observed in diagnosis.waiting):
-        signs.append(f"{format_ranks(observed.rank for observed in diagnosis.waiting)} blocked waiting for it")
-    if all(observed.row.cpu < IDLE_CPU for observed in diagnosis.culprits):
+    if (
+        diagnosis.waiting_ranks
+        and not signs
+        and all(observed.no_progress_s >= min_wait_s for observed in diagnosis.waiting_ranks)
+    ):
+        signs.append(f"{format_ranks(observed.rank for observed in diagnosis.waiting_ranks)} blocked waiting for it")
+    if all(observed.row.cpu_cores_used < IDLE_CPU for observed in diagnosis.culprits):
         signs.append("no CPU used since the last report")
     if all(observed.row.state == "D" for observed in diagnosis.culprits):
         signs.append("in uninterruptible sleep (state D): a disk or network file system is not responding")
@@ -68,6 +72,10 @@ def confidence_of(
     """Return the confidence that the suspects are the cause."""
     if provable:
         return PROVED
-    if diagnosis.kind == "inconclusive" or not signs or not all(observed.recorded for observed in live_ranks):
+    if (
+        diagnosis.kind == "inconclusive"
+        or not signs
+        or not all(observed.records_collectives for observed in live_ranks)
+    ):
         return UNSURE
     return LIKELY

@@ -1,8 +1,8 @@
 """The hang detector's checks of time limits: the collective timeout, and the limit of each rank's phase.
 
 Say that steps may take 30 s, and that rank 1 has been stuck in the script for 40 s, while rank 0 waits for it in an
-all-reduce. Both have a `quiet_s` of 40, and so are `over` their `limit`. Rank 0 is also `blocked`, like any rank that
-waits for its peers or for a stalled GPU. The Diagnosis lists rank 1 under `culprits` and rank 0 under `waiting`, and
+all-reduce. Both have a `no_progress_s` of 40, and so are `is_past_timeout` their `limit`. Rank 0 is also `awaits_peers_or_device`, like any rank that
+waits for its peers or for a stalled GPU. The Diagnosis lists rank 1 under `culprits` and rank 0 under `waiting_ranks`, and
 `check_stalled` returns a suspicion of rank 1.
 """
 
@@ -39,20 +39,22 @@ _MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot 
 def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> Suspicion | None:
     """Detect a wait in a collective that is longer than allowed, whether or not the other ranks make progress."""
     overdue = [
-        observed for observed in live_ranks if observed.blocked and observed.quiet_s >= context.collective.seconds
+        observed
+        for observed in live_ranks
+        if observed.awaits_peers_or_device and observed.no_progress_s >= context.collective_wait_limit.seconds
     ]
     if not overdue:
         return None
 
-    diagnosis = _diagnose(live_ranks, context.meetings)
+    diagnosis = _diagnose(live_ranks, context.meeting_positions)
     # Only the time of the ranks that wait for the culprits counts. In a deadlock, the culprits wait for each other.
-    waiting = {observed.rank for observed in diagnosis.waiting or diagnosis.culprits}
+    waiting = {observed.rank for observed in diagnosis.waiting_ranks or diagnosis.culprits}
     overdue = [observed for observed in overdue if observed.rank in waiting]
 
     # The others may wait for a rank in a phase with a long limit, such as an evaluation. That extends the timeout.
     longest_phase = max((observed.limit for observed in live_ranks), key=lambda limit: limit.seconds)
-    limit = wait_limit(context.watchdog, context.collective, longest_phase)
-    waited = max((observed.quiet_s for observed in overdue), default=0.0)
+    limit = wait_limit(context.watchdog, context.collective_wait_limit, longest_phase)
+    waited = max((observed.no_progress_s for observed in overdue), default=0.0)
     if waited < limit.seconds:
         return None
 
@@ -65,7 +67,7 @@ def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> 
     because = [reason, *diagnosis.because]
     suspicion = build_suspicion(context, diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
     # The culprits may have been making progress all along, so only that of a waiting rank withdraws this suspicion.
-    return replace(suspicion, quiet_s={observed.rank: observed.quiet_s for observed in overdue})
+    return replace(suspicion, no_progress_s={observed.rank: observed.no_progress_s for observed in overdue})
 
 
 def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> Suspicion | None:
@@ -76,12 +78,14 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     # A rank that a signal has stopped (state T) is left to proofs.py.
     if any(observed.row.state == "T" for observed in live_ranks):
         return None
-    is_any_over_limit = any(observed.over for observed in live_ranks)
-    may_mismatch = any(observed.blocked and observed.quiet_s >= _MISMATCH_LIMIT.seconds for observed in live_ranks)
+    is_any_over_limit = any(observed.is_past_timeout for observed in live_ranks)
+    may_mismatch = any(
+        observed.awaits_peers_or_device and observed.no_progress_s >= _MISMATCH_LIMIT.seconds for observed in live_ranks
+    )
     if not (is_any_over_limit or may_mismatch):
         return None
 
-    diagnosis = _diagnose(live_ranks, context.meetings)
+    diagnosis = _diagnose(live_ranks, context.meeting_positions)
     culprits = diagnosis.culprits
     provable = _is_provable(diagnosis)
     limits = [observed.limit for observed in culprits]
@@ -93,7 +97,7 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
     choose = min if diagnosis.certain else max
     limit = choose(limits, key=lambda limit: limit.seconds)
-    if min(observed.quiet_s for observed in culprits) < limit.seconds:  # a culprit still makes progress
+    if min(observed.no_progress_s for observed in culprits) < limit.seconds:  # a culprit still makes progress
         return _check_slow(context, diagnosis, limit, len(live_ranks))
     return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=provable)
 
@@ -101,7 +105,7 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
 def _is_provable(diagnosis: Diagnosis) -> bool:
     """Whether the culprits are idle, and it is `certain` that they cannot unblock themselves, as in a deadlock."""
     # The CPU time of a rank whose GPU has stalled may be mere spinning, and does not count.
-    are_idle = all(observed.device_stalled or observed.row.cpu < IDLE_CPU for observed in diagnosis.culprits)
+    are_idle = all(observed.device_stalled or observed.row.cpu_cores_used < IDLE_CPU for observed in diagnosis.culprits)
     return diagnosis.certain and are_idle
 
 
@@ -116,12 +120,12 @@ def _weigh_signs(
 ) -> Suspicion | None:
     """Decide whether culprits that are over their `limit` are suspects. They may just be in a long step."""
     culprits = diagnosis.culprits
-    quiet = min(observed.quiet_s for observed in culprits)
+    quiet = min(observed.no_progress_s for observed in culprits)
 
     # The duration alone is weak evidence, so look for other signs of a hang: peers wait for the culprits, or those use
     # no CPU, are in uninterruptible sleep or are blocked on the GIL.
     hang_signs = find_second_signs(diagnosis, limit)
-    computing = not hang_signs and not any(observed.blocked for observed in culprits)
+    computing = not hang_signs and not any(observed.awaits_peers_or_device for observed in culprits)
     if not hang_signs:
         have_begun_training = all(observed.row.step for observed in culprits)
         if not have_begun_training or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
@@ -131,7 +135,7 @@ def _weigh_signs(
     because = [
         f"no progress for {quiet:.1f} s; the limit of this phase is {format_seconds(limit.seconds)} ({limit.source})"
     ]
-    if not all(observed.recorded for observed in live_ranks):
+    if not all(observed.records_collectives for observed in live_ranks):
         because.append("collectives are not recorded for this script: only step progress is known")
     because += hang_signs
     confidence = confidence_of(diagnosis, live_ranks, hang_signs, provable=provable)
@@ -165,13 +169,16 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
 
     A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake.
     """
-    free = [observed.rank for observed in diagnosis.culprits if not observed.blocked]
+    free = [observed.rank for observed in diagnosis.culprits if not observed.awaits_peers_or_device]
     signs = []
     for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input")):
-        if ranks := [rank for rank in free if context.waiting.get(rank) is how]:
+        if ranks := [rank for rank in free if context.deliberate_waits.get(rank) is how]:
             signs.append(f"{format_ranks(ranks)} {text}")
 
-    if all(context.waiting.get(observed.rank) is Wait.POLLS and not observed.blocked for observed in live_ranks):
+    if all(
+        context.deliberate_waits.get(observed.rank) is Wait.POLLS and not observed.awaits_peers_or_device
+        for observed in live_ranks
+    ):
         signs.append("all ranks are polling, and none waits in a collective")
     return signs
 
@@ -190,9 +197,11 @@ def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> l
         who = format_ranks_with(working, "is", "are")
         signs.append(f"{who} saving, compiling or evaluating, according to the stack")
 
-    # Only for the `free` culprits, which may be running the script's code, is activity a sign of work.
+    # Only for the `unblocked_culprits` culprits, which may be running the script's code, is activity a sign of work.
     active = [
-        observed.rank for observed in diagnosis.free if now - context.histories[observed.rank].active_at < _BUSY_S
+        observed.rank
+        for observed in diagnosis.unblocked_culprits
+        if now - context.histories[observed.rank].active_at < _BUSY_S
     ]
     if active and context.watchdog.patience_s is None:
         who = format_ranks_with(active, "shows", "show")
@@ -203,8 +212,8 @@ def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> l
 def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total: int) -> Suspicion | None:
     """Report ranks that make progress but keep others waiting. Only the collective timeout ends such a wait."""
     culprits = diagnosis.culprits
-    waited = min((observed.quiet_s for observed in diagnosis.waiting), default=0.0)
-    in_steps = all(observed.row.phase is Phase.STEP for observed in [*culprits, *diagnosis.waiting])
+    waited = min((observed.no_progress_s for observed in diagnosis.waiting_ranks), default=0.0)
+    in_steps = all(observed.row.phase is Phase.STEP for observed in [*culprits, *diagnosis.waiting_ranks])
     # A wait for an evaluation or a profile that has just ended says nothing about the step.
     waited_for_step = min(waited, *(observed.row.phase_age_s for observed in culprits))
     is_long = waited_for_step >= max(SLOW_S, _SLOW_FACTOR * limit.seconds)
@@ -214,17 +223,19 @@ def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total
     late = format_ranks_with(
         (observed.rank for observed in culprits), "is making progress but has", "are making progress but have"
     )
-    waiters = format_ranks(observed.rank for observed in diagnosis.waiting)
+    waiters = format_ranks(observed.rank for observed in diagnosis.waiting_ranks)
     text = (
         f"{waiters} of {total} ranks have waited {waited:.1f} s in "
         f"{collective_of(diagnosis) or MEETING}; {late} not arrived{format_details(culprits)}"
     )
-    quiet_s = min(observed.quiet_s for observed in culprits)
+    quiet_s = min(observed.no_progress_s for observed in culprits)
     because = [
         f"{format_ranks(observed.rank for observed in culprits)} showed progress {quiet_s:.1f} s ago",
         "a slow rank is not treated as hung; only the collective timeout applies",
     ]
-    return build_suspicion(context, Diagnosis("slow", culprits, diagnosis.waiting), text, because, LIKELY, busy=True)
+    return build_suspicion(
+        context, Diagnosis("slow", culprits, diagnosis.waiting_ranks), text, because, LIKELY, busy=True
+    )
 
 
 def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:

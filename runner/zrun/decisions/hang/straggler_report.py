@@ -17,16 +17,16 @@ PARTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Straggler:
-    """A slow rank, node or stage. `factor` is its slowdown, and `lost` the share of time spent waiting for it."""
+    """A slow rank, node or stage. `factor` is its slowdown, and `lost_time_share` the share of time spent waiting for it."""
 
     ranks: tuple[int, ...]
     node: str
     factor: float
-    lost: float
+    lost_time_share: float
     steps: int
-    throttled: str = ""
+    throttling_description: str = ""
     """Which GPUs of its node the driver has slowed down, and why."""
-    part: str = ""
+    slow_part: str = ""
     """Where most of its extra time goes: data, rest or unknown. Empty if the ranks report no time account."""
     extra_s: float = 0.0
     """How much longer than its peers it spends on that part in each step."""
@@ -43,18 +43,18 @@ class Straggler:
     def text(self) -> str:
         who = f"{self.who} ({format_ranks(self.ranks)})" if self.stages else self.who
         peers = "the other stages" if self.stages else "its peers"
-        if self.part == "data":  # the rank may be as fast as the others, and read for all of them
+        if self.slow_part == "data":  # the rank may be as fast as the others, and read for all of them
             return (
                 f"{who} spends {self.extra_s * 1e3:.0f} ms more per step waiting for data than {peers}, over "
-                f"{self.steps} steps; they wait for it {self.lost:.0%} of the time"
+                f"{self.steps} steps; they wait for it {self.lost_time_share:.0%} of the time"
             )
 
         clauses = (
             f"{who} is {self.factor:.2g} x as slow as {peers} over {self.steps} steps",
-            self.part and f"it spends {self.extra_s * 1e3:.0f} ms more per step {PARTS[self.part]}",
-            f"they wait for it {self.lost:.0%} of the time",
+            self.slow_part and f"it spends {self.extra_s * 1e3:.0f} ms more per step {PARTS[self.slow_part]}",
+            f"they wait for it {self.lost_time_share:.0%} of the time",
             "it may have more work than they do" if self.stages else "",
-            self.throttled,
+            self.throttling_description,
         )
         return "; ".join(filter(None, clauses))
 
@@ -68,10 +68,10 @@ class Straggler:
             "ranks": list(self.ranks),
             "node": self.node,
             "factor": round(self.factor, 2),
-            "lost": round(self.lost, 3),
+            "lost": round(self.lost_time_share, 3),
             "steps": self.steps,
-            "throttled": self.throttled,
-            "part": self.part or None,
+            "throttled": self.throttling_description,
+            "part": self.slow_part or None,
             "who": self.who,
             "text": self.text,
         }

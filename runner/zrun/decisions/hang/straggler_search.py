@@ -2,7 +2,7 @@
 
 A rank's *own time* is its step time without the wait for other ranks. Say that steps take 1 s, of which rank 2 waits
 5 % and the others 40 %. Their own times are 0.95 s and 0.6 s. So rank 2 is 1.6 times as slow (`factor`), and the job
-loses 35 % of its time (`lost`).
+loses 35 % of its time (`lost_time_share`).
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,19 +31,25 @@ class Sample:
     """The ranks' times in one window of steps, which ends at `step`."""
 
     step: int
-    own: Mapping[int, float]
+    own_s_by_rank: Mapping[int, float]
     """Each rank's own time in a step."""
     step_s: float
-    spent: Mapping[int, Account] = field(default_factory=dict)
+    time_accounts: Mapping[int, Account] = field(default_factory=dict)
     """How long each rank has spent on data, waits and so on in this window. Empty unless all ranks report that."""
 
-    def among(self, ranks: Sequence[int]) -> "Sample":
-        own = {rank: self.own[rank] for rank in ranks if rank in self.own}
-        return replace(self, own=own, spent={rank: self.spent[rank] for rank in ranks if rank in self.spent})
+    def restricted_to(self, ranks: Sequence[int]) -> "Sample":
+        own = {rank: self.own_s_by_rank[rank] for rank in ranks if rank in self.own_s_by_rank}
+        return replace(
+            self,
+            own_s_by_rank=own,
+            time_accounts={rank: self.time_accounts[rank] for rank in ranks if rank in self.time_accounts},
+        )
 
     def by_stage(self, stages: Iterable[Sequence[int]]) -> "Sample":
         """Return a sample with one time for each stage: the median of its ranks, under the number of its first rank."""
-        times = {ranks[0]: [self.own[rank] for rank in ranks if rank in self.own] for ranks in stages}
+        times = {
+            ranks[0]: [self.own_s_by_rank[rank] for rank in ranks if rank in self.own_s_by_rank] for ranks in stages
+        }
         return Sample(self.step, {rank: median_low(own) for rank, own in times.items() if own}, self.step_s)
 
 
@@ -56,19 +62,19 @@ def find_stragglers(
     Without a pipeline, all ranks are in the stage ().
     """
     ranks_by_stage: dict[tuple[int, ...], list[int]] = {}
-    for rank in sorted(recent[-1].own):
+    for rank in sorted(recent[-1].own_s_by_rank):
         ranks_by_stage.setdefault(tuple(stages.get(rank, ())), []).append(rank)
 
     # Keep each slow rank with the samples of its stage, from which its slowdown is computed below.
     samples_by_slow_rank: dict[int, Sequence[Sample]] = {}
     for ranks in ranks_by_stage.values():
-        peer_samples = [sample.among(ranks) for sample in recent]
+        peer_samples = [sample.restricted_to(ranks) for sample in recent]
         samples_by_slow_rank |= dict.fromkeys(_find_slow(peer_samples), peer_samples)
 
     # Report a node as one straggler if all its ranks are slow, and otherwise each slow rank by itself.
     stragglers: list[Straggler] = []
     for node in sorted({nodes.get(rank, "") for rank in samples_by_slow_rank}):
-        node_ranks = sorted(rank for rank in recent[-1].own if nodes.get(rank, "") == node)
+        node_ranks = sorted(rank for rank in recent[-1].own_s_by_rank if nodes.get(rank, "") == node)
         slow_ranks = [rank for rank in node_ranks if rank in samples_by_slow_rank]
         is_whole_node = len(slow_ranks) == len(node_ranks) >= _MIN_RANKS_PER_SLOW_NODE
         groups = [slow_ranks] if is_whole_node else [[rank] for rank in slow_ranks]
@@ -100,11 +106,13 @@ def _find_slow_stages(
 
 def _find_slow(recent: Sequence[Sample]) -> set[int]:
     """Return the ranks whose own time is at least MIN_SLOWDOWN times their peers' median in 80 % of the samples."""
-    if any(len(sample.own) < 2 for sample in recent):
+    if any(len(sample.own_s_by_rank) < 2 for sample in recent):
         return set()
 
     slow = {rank for rank in _find_candidates(recent) if _is_slow(rank, recent)}
-    return slow if len(slow) <= len(recent[-1].own) // 2 else set()  # a slow majority means that the others are fast
+    return (
+        slow if len(slow) <= len(recent[-1].own_s_by_rank) // 2 else set()
+    )  # a slow majority means that the others are fast
 
 
 def _is_slow(rank: int, recent: Sequence[Sample]) -> bool:
@@ -114,8 +122,8 @@ def _is_slow(rank: int, recent: Sequence[Sample]) -> bool:
 
 def _slowdown(ranks: Sequence[int], sample: Sample) -> float:
     """Return the own time of the slowest of `ranks` divided by the median of all other ranks."""
-    own = max(sample.own.get(rank, 0.0) for rank in ranks)
-    others = [seconds for rank, seconds in sample.own.items() if rank not in ranks]
+    own = max(sample.own_s_by_rank.get(rank, 0.0) for rank in ranks)
+    others = [seconds for rank, seconds in sample.own_s_by_rank.items() if rank not in ranks]
     return own / max(median(others), MIN_OWN_TIME_S) if others and own >= MIN_OWN_TIME_S else 0.0
 
 
@@ -124,9 +132,9 @@ def _find_candidates(recent: Sequence[Sample]) -> list[int]:
 
     Each rank has other peers, and so another threshold. A candidate reaches the lowest of those in most samples.
     """
-    thresholds = [(sample.own, MIN_SLOWDOWN * _lowest_median(sample.own)) for sample in recent]
+    thresholds = [(sample.own_s_by_rank, MIN_SLOWDOWN * _lowest_median(sample.own_s_by_rank)) for sample in recent]
     candidates = []
-    for rank in recent[-1].own:
+    for rank in recent[-1].own_s_by_rank:
         slow_samples = sum(own.get(rank, 0.0) >= threshold for own, threshold in thresholds)
         if slow_samples > len(recent) / 2:
             candidates.append(rank)
@@ -146,13 +154,13 @@ def _summarize(ranks: Sequence[int], node: str, recent: Sequence[Sample]) -> Str
     lost = median(_lost_fraction(ranks, sample) for sample in recent)
     factor = median(_slowdown(ranks, sample) for sample in recent)
     part, extra_s = _slow_part(ranks, recent)
-    return Straggler(tuple(ranks), node, factor, lost, steps, part=part, extra_s=extra_s)
+    return Straggler(tuple(ranks), node, factor, lost, steps, slow_part=part, extra_s=extra_s)
 
 
 def _lost_fraction(ranks: Sequence[int], sample: Sample) -> float:
     """Return the share of a step for which a typical other rank waits for the slowest of `ranks`."""
-    own = max(sample.own.get(rank, 0.0) for rank in ranks)
-    others = [seconds for rank, seconds in sample.own.items() if rank not in ranks]
+    own = max(sample.own_s_by_rank.get(rank, 0.0) for rank in ranks)
+    others = [seconds for rank, seconds in sample.own_s_by_rank.items() if rank not in ranks]
     return max(0.0, own - median(others)) / sample.step_s if others and sample.step_s > 0.0 else 0.0
 
 
@@ -161,10 +169,14 @@ def _slow_part(ranks: Sequence[int], recent: Sequence[Sample]) -> tuple[str, flo
     # For each sample, the seconds by which each part exceeds the peers' median, such as {"data": 0.3, "rest": 0.05}.
     extras: list[dict[str, float]] = []
     for sample in recent:
-        slowest = max(ranks, key=lambda rank: sample.own.get(rank, 0.0))
-        if slowest in sample.spent:
-            own = _per_step(sample.spent[slowest])
-            peers = [_per_step(spent) for rank, spent in islice(sample.spent.items(), _MAX_PEERS) if rank not in ranks]
+        slowest = max(ranks, key=lambda rank: sample.own_s_by_rank.get(rank, 0.0))
+        if slowest in sample.time_accounts:
+            own = _per_step(sample.time_accounts[slowest])
+            peers = [
+                _per_step(spent)
+                for rank, spent in islice(sample.time_accounts.items(), _MAX_PEERS)
+                if rank not in ranks
+            ]
             if peers:
                 extras.append({part: own[part] - median(peer[part] for peer in peers) for part in PARTS})
 

@@ -27,9 +27,9 @@ RECOVERED_S: Final = 60.0
 class StragglerDetector:
     """Samples the heartbeats of one attempt and tracks its stragglers.
 
-    The coordinator calls `look` with the latest heartbeats. Every ten steps or more, that takes a sample of each rank's
+    The coordinator calls `update_stragglers` with the latest heartbeats. Every ten steps or more, that takes a sample of each rank's
     own time, and finds the `current` stragglers in the recent samples. `findings` turns them into warnings for the
-    user, and `persistent` names the nodes that have been slow for long enough to be replaced.
+    user, and `track_persistently_slow_nodes` names the nodes that have been slow for long enough to be replaced.
     """
 
     def __init__(self) -> None:
@@ -37,14 +37,14 @@ class StragglerDetector:
         self._accounts: Mapping[int, Account] = {}
         """Each rank's *time account* at the previous sample: its running totals of time for data, waits and so on."""
         self.current: list[Straggler] = []
-        self.stages: Mapping[int, Sequence[int]] = {}
+        self.pipeline_stages: Mapping[int, Sequence[int]] = {}
         """The pipeline stages of each rank, which may run several. The caller sets them, if they are known."""
         self._slow_since: dict[str, float] = {}
         """Since when each node has had a straggler."""
         self._last_slow: dict[str, tuple[float, Straggler]] = {}
         """When each straggler was last slow, until its finding is withdrawn."""
 
-    def look(
+    def update_stragglers(
         self,
         rows: Mapping[int, RankRow],
         nodes: Mapping[int, str],
@@ -61,13 +61,13 @@ class StragglerDetector:
 
         before = {(straggler.who, straggler.ranks) for straggler in self.current}
         self.current = [
-            replace(straggler, throttled=_describe_throttling(straggler.node, throttled(straggler.node)))
+            replace(straggler, throttling_description=_describe_throttling(straggler.node, throttled(straggler.node)))
             for straggler in self._find(nodes)
         ]
         return [straggler for straggler in self.current if (straggler.who, straggler.ranks) not in before]
 
     def findings(self, now: float) -> list[Finding]:
-        """Return the stragglers as findings, and withdraw those that have recovered. Call after every `look`."""
+        """Return the stragglers as findings, and withdraw those that have recovered. Call after every `update_stragglers`."""
         self._last_slow |= {straggler.who: (now, straggler) for straggler in self.current}
         recovered = [straggler for at, straggler in self._last_slow.values() if now - at >= RECOVERED_S]
         for straggler in recovered:
@@ -77,8 +77,8 @@ class StragglerDetector:
             *(straggler.to_finding() for straggler in self.current),
         ]
 
-    def persistent(self, now: float, for_s: float) -> dict[str, str]:
-        """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `look`."""
+    def track_persistently_slow_nodes(self, now: float, for_s: float) -> dict[str, str]:
+        """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `update_stragglers`."""
         slow = [straggler for straggler in self.current if not straggler.stages]
         self._slow_since = {straggler.node: self._slow_since.get(straggler.node, now) for straggler in slow}
         return {straggler.node: straggler.text for straggler in slow if now - self._slow_since[straggler.node] >= for_s}
@@ -116,7 +116,7 @@ class StragglerDetector:
         recent = self._recent()
         if len(recent) < SAMPLES:
             return []
-        return find_stragglers(recent, nodes, self.stages)
+        return find_stragglers(recent, nodes, self.pipeline_stages)
 
     def _recent(self) -> Sequence[Sample]:
         """Return the latest SAMPLES samples, or more if needed to cover STEPS steps. Return [] if there are too few."""
@@ -132,7 +132,7 @@ class StragglerDetector:
 
 def _is_comparable(spent: Account) -> bool:
     """Whether this part of an account covers some steps, and includes the rank's waits for other ranks."""
-    return bool(spent.sees & SEES_WAITS) and spent.steps > 0 and spent.total_s > 0
+    return bool(spent.measured_wait_flags & SEES_WAITS) and spent.steps > 0 and spent.total_s > 0
 
 
 def _describe_throttling(node: str, reasons: Mapping[str, str]) -> str:

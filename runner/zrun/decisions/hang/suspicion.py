@@ -31,13 +31,13 @@ class CheckContext:
     attempt: int
     watchdog: Watchdog
     limits: Limits
-    collective: Limit
+    collective_wait_limit: Limit
     """The collective timeout."""
     histories: Mapping[int, RankHistory]
-    waiting: Mapping[int, Wait]
+    deliberate_waits: Mapping[int, Wait]
     """How each stalled rank waits on purpose, if it does."""
-    meetings: Mapping[int, MeetingPosition]
-    session: bool
+    meeting_positions: Mapping[int, MeetingPosition]
+    uses_session: bool
     """Whether the script uses Session."""
 
 
@@ -47,7 +47,7 @@ class Suspicion:
 
     event: Suspected
     culprits: frozenset[int]
-    quiet_s: Mapping[int, float]
+    no_progress_s: Mapping[int, float]
     """Seconds without progress, when reported, of each rank whose progress withdraws the suspicion.
 
     These are the suspects or, after a collective timeout, the waiting ranks.
@@ -77,17 +77,20 @@ class Suspicion:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
         if self.event.kind == "early-exit":
             return any(
-                not observed.awaits_peers or observed.quiet_s < EXIT_WINDOW_S for observed in live_ranks.values()
+                not observed.awaits_peers or observed.no_progress_s < EXIT_WINDOW_S for observed in live_ranks.values()
             )
-        suspects = [live_ranks[rank] for rank in self.quiet_s if rank in live_ranks]
+        suspects = [live_ranks[rank] for rank in self.no_progress_s if rank in live_ranks]
         if self.event.kind in {"stopped", "node-frozen"}:
             return any(observed.row.state != "T" for observed in suspects)  # T means stopped by a signal
         if self.event.kind == "slow":
             # A slow rank has been making progress all along. What counts is that a waiting rank has moved.
-            return any(observed.quiet_s < SLOW_S for rank, observed in live_ranks.items() if rank not in self.culprits)
+            return any(
+                observed.no_progress_s < SLOW_S for rank, observed in live_ranks.items() if rank not in self.culprits
+            )
         # A quiet time that has become shorter has started over since the report.
         return any(
-            observed.quiet_s < self.quiet_s[observed.rank] and observed.row.state != "T" for observed in suspects
+            observed.no_progress_s < self.no_progress_s[observed.rank] and observed.row.state != "T"
+            for observed in suspects
         )
 
 
@@ -109,8 +112,8 @@ def build_suspicion(
 
     # The event names the first culprit's batch and node, unless that would mislead. The host of a stalled GPU has run
     # ahead to a later batch. If the diagnosis is `ambiguous`, its culprits are only candidates, so in a deadlock or
-    # mismatch (only those have `sides`) the first is an arbitrary one.
-    batch_is_evidence = not on_device and not (diagnosis.sides and diagnosis.ambiguous)
+    # mismatch (only those have `one_rank_per_side`) the first is an arbitrary one.
+    batch_is_evidence = not on_device and not (diagnosis.one_rank_per_side and diagnosis.ambiguous)
     several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
 
     # For a mismatch, leave out the reasons that the text already gives.
@@ -128,16 +131,17 @@ def build_suspicion(
         batch=str(first.row.batch) if first.row.batch and batch_is_evidence else None,
         collective=collective_of(diagnosis),
         node=None if several_nodes else first.node or None,
-        blind_s=min(observed.quiet_s for observed in [*diagnosis.culprits, *diagnosis.waiting]),
+        blind_s=min(observed.no_progress_s for observed in [*diagnosis.culprits, *diagnosis.waiting_ranks]),
         confidence=confidence,
         ambiguous=diagnosis.ambiguous,
         on_device=on_device,
-        timeout_s=context.collective.seconds,
-        # Whether a culprit stalls in the script's own code. The `free` culprits seem to wait for no collective or
-        # device, but one that `is_held`, in a blocking call or a meeting, still runs none of that code.
-        own_code=not context.session and any(not observed.is_held for observed in diagnosis.free),
-        sides=list(diagnosis.sides),
+        timeout_s=context.collective_wait_limit.seconds,
+        # Whether a culprit stalls in the script's own code. The `unblocked_culprits` culprits seem to wait for no collective or
+        # device, but one that `is_certainly_blocked`, in a blocking call or a meeting, still runs none of that code.
+        own_code=not context.uses_session
+        and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits),
+        sides=list(diagnosis.one_rank_per_side),
     )
 
-    quiet_s = {observed.rank: observed.quiet_s for observed in diagnosis.culprits}
+    quiet_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}
     return Suspicion(structs.replace(event, **fields), frozenset(ranks), quiet_s)

@@ -59,7 +59,7 @@ class Limits:
 
     The hang detector records each step, phase and false alarm, and asks `of` for a phase's timeout. A value from the
     job file comes first. Otherwise the timeout is a multiple of the longest recorded duration. Until the warm-up is
-    over, that comes from the previous attempt, which has passed it on through `learned`, or from the first steps.
+    over, that comes from the previous attempt, which has passed it on through `learned_timings`, or from the first steps.
 
     If the slowest recent step took 4 s, for example, the step timeout is 20 s. After a step of 200 s it is capped at
     600 s, and after one of 500 s it is 750 s, because it always leaves half a step to spare.
@@ -103,7 +103,7 @@ class Limits:
         """Record the duration of a suspected hang that resolved without intervention."""
         self._pauses = [*self._pauses, seconds][-8:]
 
-    def learned(self) -> LearnedTimings:
+    def learned_timings(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt."""
         return LearnedTimings(
             self._slowest_recent_step_s(),
@@ -134,7 +134,7 @@ class Limits:
                     return Limit(own, watchdog.phases_s[own], "watchdog.phases")
                 return self._learned_phase_limit(phase, own or "own phases", own)
 
-    def table(self) -> list[Limit]:
+    def list_timeouts(self) -> list[Limit]:
         """Return all current timeouts, for display."""
         rows = [
             self.of(phase) for phase in (Phase.SETUP, Phase.FIRST_STEP, Phase.STEP, Phase.EVAL, Phase.SAVE, Phase.EXIT)

@@ -1,6 +1,6 @@
 """The input and the result of the search for why ranks wait in collectives (wait_graph.py and mismatches.py).
 
-A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. `blocking` means that the caller
+A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. `is_caller_blocked` means that the caller
 is known to be blocked there. If that collective is #8, the other fields are:
 
     Unfinished        inside    oldest    first_unfinished
@@ -37,7 +37,7 @@ class WaitCause:
     """The evidence, as lines for the user."""
     certain: bool = False
     """In a deadlock or mismatch, every culprit is blocked until the others arrive."""
-    sides: tuple[int, ...] = ()
+    one_rank_per_side: tuple[int, ...] = ()
     """In a deadlock or mismatch, one rank of each party."""
 
 

@@ -144,14 +144,14 @@ def _find_overtaken(standings: Standings) -> WaitCause | None:
     """Report the collectives that ranks have left pending, if any. Call this only if no rank is inside a collective.
 
     With `async_op=True`, a rank may start a collective, and then finish a later one in another group. The first one
-    remains as `position.oldest`. The script may leave it pending for as long as it likes, or may be blocked in wait()
+    remains as `position.oldest_unfinished`. The script may leave it pending for as long as it likes, or may be blocked in wait()
     for it. The heartbeat does not show which, so the cause is inconclusive.
     """
     pending = {
-        rank: position.oldest
+        rank: position.oldest_unfinished
         for rank, positions in standings.items()
         for position in positions
-        if position.oldest is not None
+        if position.oldest_unfinished is not None
     }
     if not pending:
         return None
@@ -164,7 +164,7 @@ def _find_overtaken(standings: Standings) -> WaitCause | None:
 def _waits_in(positions: Sequence[GroupPosition]) -> GroupPosition | None:
     """Return the oldest unfinished collective of the group that the rank has entered last."""
     # Sends and receives are ignored, because they involve two ranks and say nothing about the others.
-    active = [position for position in positions if position.inside and position.op not in POINT_TO_POINT]
+    active = [position for position in positions if position.is_inside_collective and position.op not in POINT_TO_POINT]
     return active[-1].first_unfinished if active else None
 
 
@@ -196,7 +196,7 @@ def _describe_waits(culprits: Sequence[int], graph: _WaitGraph) -> tuple[str, ..
 def _explain_deadlock(cycle: tuple[int, ...], graph: _WaitGraph) -> WaitCause:
     """Describe a cycle. It is a certain deadlock only if each of its ranks is known to be blocked in its call."""
     positions = {rank: graph.inside[rank] for rank in cycle}
-    certain = all(position.blocking for position in positions.values())
+    certain = all(position.is_caller_blocked for position in positions.values())
     sides = first_rank_of_each(split_into_parties(positions, lambda position: str(position.group)))
 
     groups = sorted({position.group for position in positions.values()})

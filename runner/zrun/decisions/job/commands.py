@@ -67,13 +67,13 @@ def _expect_kill(context: EventContext, command: Command) -> None:
     """Note the scheduler's deadline, and stop waiting for a save of the script that would come after it."""
     job = context.job
     killed_in_s = command.options.get("killed_in_s")
-    if killed_in_s is None or job.current is None or job.pending_stop is None:
+    if killed_in_s is None or job.latest_attempt is None or job.pending_stop is None:
         return
-    job.current.killed_at = context.now + killed_in_s
+    job.latest_attempt.killed_at = context.now + killed_in_s
 
     # The ranks' SIGTERM may be held back for `hold_s`, so that the script reaches its next save. If that save is not
-    # due well before the kill, `script_saves.hold_s` returns 0, and the signal goes out at once.
-    if job.pending_stop.hold_s > killed_in_s and not script_saves.hold_s(context, killed_in_s):
+    # due well before the kill, `script_saves.next_save_wait_s` returns 0, and the signal goes out at once.
+    if job.pending_stop.hold_s > killed_in_s and not script_saves.next_save_wait_s(context, killed_in_s):
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 
 
@@ -96,7 +96,7 @@ def _restart(context: EventContext, why: str) -> None:
     elif job.stage in TRAINING:
         restart_gracefully(context, context.spec.stop_grace_s, why)
     else:
-        hint = "use resume" if job.over else f"it is {job.stage}"
+        hint = "use resume" if job.has_ended else f"it is {job.stage}"
         context.record("command-ignored", what="restart", why=hint)
 
 

@@ -13,7 +13,7 @@ Each proposal has a new `sequence` number, which the answers repeat. For example
     3         44    agrees      agrees       confirmed
 """
 
-from zrun.decisions.job.membership.nodes import all_members, members
+from zrun.decisions.job.membership.nodes import all_members_satisfy, members
 from zrun.decisions.job.state import AttemptRecord, Job, Member
 from zrun.decisions.transitions import LEAVING, Stage
 from zrun.wire.order import CommonStep, End
@@ -22,7 +22,7 @@ from zrun.wire.report import CommonAnswer
 
 def negotiate_common_step(job: Job, reporting_node: str) -> None:
     """Advance the negotiation, if one is needed. Called after each event, with the node that it is about, if any."""
-    current = job.current
+    current = job.latest_attempt
     if current is None or len(current.assignments) == 1:
         return
     purpose = _purpose(job, current)
@@ -55,8 +55,8 @@ def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, reporting_n
         answer = node.common if node.attempt == current.number else None
         return answer if answer is not None and answer.sequence == proposal.sequence else None
 
-    # "answered" is only a key, under which `all_members` remembers where to continue its search.
-    all_answered = all_members(job, "answered", lambda node: answer_of(node) is not None)
+    # "answered" is only a key, under which `all_members_satisfy` remembers where to continue its search.
+    all_answered = all_members_satisfy(job, "answered", lambda node: answer_of(node) is not None)
 
     # Reading every node's answer after every node's report would take quadratic time. So all are read only for a new
     # proposal, and once the last one has come. In between, only the reporting node's answer is read.

@@ -91,7 +91,7 @@ class EventContext:
 
     def finish(self, stage: Stage, reason: str) -> None:
         """End the job in a final stage, appending any unkillable processes to the reason."""
-        reason = "; ".join([reason, *self.job.stuck])
+        reason = "; ".join([reason, *self.job.unkillable_processes])
         self.transition(stage, reason)
         self.close_incident(f"the job ended {stage.upper()}: {reason}")
         self.job.timers.clear()

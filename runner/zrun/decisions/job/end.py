@@ -8,7 +8,7 @@ After every event, machine.py calls the function of the job's stage, which retur
     ENDING               `advance_ending`     the ranks are being killed; a restart decision follows
     STOPPING, RENEWING   `advance_stopping`   the ranks save and stop, for a requested stop or restart
 
-`conclude` ends the job, after its newest snapshot has been written to disk. An incident's *verdict* is its root cause,
+`end_job_after_persisting` ends the job, after its newest snapshot has been written to disk. An incident's *verdict* is its root cause,
 which `update_verdict` computes from the evidence so far.
 """
 
@@ -22,7 +22,7 @@ from zrun.decisions.job.membership.node_faults import request_node_check, strike
 from zrun.decisions.job.membership.nodes import all_down, describe_active_nodes, members, unhealthy_members
 from zrun.decisions.job.membership.rank_move import check_failure_followed
 from zrun.decisions.job.membership.silence import RECONNECT
-from zrun.decisions.job.persist import conclude
+from zrun.decisions.job.persist import end_job_after_persisting
 from zrun.decisions.job.progress import record_progress
 from zrun.decisions.job.recovery.bad_data import (
     clear_data_of_blame,
@@ -30,7 +30,7 @@ from zrun.decisions.job.recovery.bad_data import (
     lift_quarantine,
     quarantine_data,
 )
-from zrun.decisions.job.recovery.budgets import charge
+from zrun.decisions.job.recovery.budgets import charge_restart_budgets
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
@@ -57,7 +57,7 @@ def advance_settling(context: EventContext) -> None:
 def advance_ending(context: EventContext) -> None:
     """Move from ENDING to RETRYING or FAILED once all workers have exited."""
     job = context.job
-    attempt = job.current
+    attempt = job.latest_attempt
     incident = job.open_incident
     if attempt is None or incident is None:
         return
@@ -80,7 +80,7 @@ def advance_ending(context: EventContext) -> None:
 def advance_stopping(context: EventContext) -> None:
     """Once all workers have exited, move from STOPPING to a final stage or from RENEWING to RETRYING."""
     job = context.job
-    attempt = job.current
+    attempt = job.latest_attempt
     request = job.pending_stop
     if attempt is None or request is None:
         return
@@ -92,7 +92,9 @@ def advance_stopping(context: EventContext) -> None:
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
         why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
-        conclude(context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"))
+        end_job_after_persisting(
+            context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}")
+        )
         return
 
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
@@ -108,7 +110,7 @@ def advance_stopping(context: EventContext) -> None:
         context.transition(Stage.RETRYING, conclusion.reason())
         return
     job.timed_out = request.timed_out
-    conclude(context, conclusion, at_once=request.by_force)
+    end_job_after_persisting(context, conclusion, at_once=request.by_force)
 
 
 def _incident_of(job: Job, attempt: AttemptRecord) -> Incident | None:
@@ -160,7 +162,7 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     context.update_incident(incident)
 
     if not decision.restart:
-        conclude(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
+        end_job_after_persisting(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
         return
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)
@@ -174,13 +176,13 @@ def _explain_decision(context: EventContext, incident: Incident, decision: Decis
     job = context.job
     incident.decision = decision.reason
     incident.hint = decision.hint
-    incident.waited = decision.waits
+    incident.waited = decision.is_outage_retry
     incident.first_incident = decision.first_incident
     # The error has turned out to be a bug, which first showed in that earlier incident.
     if decision.first_incident is not None:
         clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
     if not decision.restart and (not decision.hint or context.spec.observe):
-        incident.hint = advise(job, incident, recurs=decision.recurs) or decision.hint
+        incident.hint = advise(job, incident, recurs=decision.is_expected_to_recur) or decision.hint
 
 
 def _account_for_fault(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
@@ -194,8 +196,10 @@ def _account_for_fault(context: EventContext, attempt: AttemptRecord, incident: 
     check_failure_followed(context, verdict)
     if decision.restart:
         # After an exception, the retry saves just before the step that has failed.
-        job.spent.save_at = step_to_save(job, incident)  # before `charge` replaces the last failure's signature
-    charge(job, attempt, verdict, decision)
+        job.spent.save_at = step_to_save(
+            job, incident
+        )  # before `charge_restart_budgets` replaces the last failure's signature
+    charge_restart_budgets(job, attempt, verdict, decision)
 
 
 def _prepare_retry(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:
@@ -204,17 +208,17 @@ def _prepare_retry(context: EventContext, attempt: AttemptRecord, incident: Inci
     verdict = incident.verdict
     assert verdict is not None
 
-    for node in decision.exclude:
+    for node in decision.nodes_to_exclude:
         exclude(context, node, f"incident {incident.number} ({incident.fault})")
 
-    lift_quarantine(context, decision.lift)
-    if decision.quarantine and verdict.failure is not None:
-        quarantine_data(context, attempt, incident, decision.quarantine)
+    lift_quarantine(context, decision.data_to_unquarantine)
+    if decision.data_to_quarantine and verdict.failure is not None:
+        quarantine_data(context, attempt, incident, decision.data_to_quarantine)
 
     # In this range of steps, the retry waits for the GPU, so that a device error shows in the step that causes it.
     if decision.sync_steps is not None:
         context.record("steps-synchronized", first=decision.sync_steps[0], last=decision.sync_steps[1])
     # These nodes were new to the job, and could not start it.
-    for node in decision.unfit:
+    for node in decision.nodes_unable_to_start:
         job.nodes[node].unfit = incident.headline
         context.actions.append(RecordNodeFault(node, incident.headline, context.number))

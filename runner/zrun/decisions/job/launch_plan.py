@@ -25,7 +25,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
         # The first node gets 0 and chooses the store's port. The others get the port that it has reported.
         master_port=current.master_port if assignment.node_rank else 0,
-        peers=current.index.peers,
+        peers=current.assignment_index.peers,
         cause=current.cause,
         resume=current.resume,
         fresh=current.fresh,

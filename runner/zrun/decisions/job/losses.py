@@ -14,7 +14,7 @@ from zrun.decisions.events import AttemptStarted, BadLossReported, Command
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.batch_quarantine import has_checkpoint_of, has_saved_after
 from zrun.decisions.job.state import BadLossRecord, Job
-from zrun.wire.metrics import is_news
+from zrun.wire.metrics import is_worth_reporting
 
 MAX_BAD_LOSSES: Final = 20
 
@@ -31,7 +31,7 @@ def handle_bad_loss(context: EventContext, event: BadLossReported) -> None:
 
     # Other ranks and later attempts report the same divergence again. A report is news only if it is the first, or if
     # the loss had recovered since the last record and now stays non-finite.
-    if is_news(loss, job.bad_losses[-1].loss if job.bad_losses else None):
+    if is_worth_reporting(loss, job.bad_losses[-1].loss if job.bad_losses else None):
         job.bad_losses = [*job.bad_losses, BadLossRecord(event.attempt, context.now, loss)][-MAX_BAD_LOSSES:]
         context.record("bad-loss", attempt=event.attempt, step=loss.step, rank=loss.rank, value=loss.value)
     elif loss.course is not None:
@@ -103,7 +103,7 @@ def is_rolled_back(job: Job, attempt: int, step: int) -> bool:
 
 def check_rollback(job: Job, event: AttemptStarted) -> str:
     """Return why the job must stop if the attempt has ignored its rollback, as a script that resumes itself may."""
-    current = job.current
+    current = job.latest_attempt
     # Where the attempt has resumed is judged only once it reports its first step.
     if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
         return ""

@@ -271,7 +271,7 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
 def grow(context: EventContext, step: int) -> None:
     """After the checkpoint of `step`, restart an elastic job if more nodes have become available."""
     job = context.job
-    current = job.current
+    current = job.latest_attempt
     spec = context.spec
     if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
         return
@@ -293,8 +293,8 @@ def grow(context: EventContext, step: int) -> None:
 
 def _update_spares(job: Job) -> None:
     """Choose spares while an attempt runs. Between attempts, any of them may be needed as a replacement."""
-    if job.spec is not None and job.current is not None and job.stage in TRAINING:
-        job.spares = choose_spares(job.nodes.values(), job.spec, job.current.nodes, job.spares)
+    if job.spec is not None and job.latest_attempt is not None and job.stage in TRAINING:
+        job.spares = choose_spares(job.nodes.values(), job.spec, job.latest_attempt.nodes, job.spares)
 
 
 def _fire_timers(context: EventContext) -> None:

@@ -92,7 +92,7 @@ def disagrees(node: Member, order: JobOrder) -> bool:
 
 def desired_state_key(job: Job) -> DesiredStateKey:
     """Return everything that a node's desired state depends on, apart from the node itself."""
-    current = job.current
+    current = job.latest_attempt
     attempt_fields = current and (
         current.number,
         current.assignments,
@@ -115,7 +115,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         _standby_nodes(job),
         nodes_under_start_check(job),
     )
-    return attempt_fields, job.spec, job.over, job.stage, job.attempt, *requests
+    return attempt_fields, job.spec, job.has_ended, job.stage, job.attempt, *requests
 
 
 # --- deriving one node's order
@@ -134,7 +134,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
 
 def _derive_work(job: Job, node: Member) -> JobOrder | None:
     """Return what the node should do: run the attempt, end it, write a snapshot, stay idle or leave the job."""
-    current = job.current
+    current = job.latest_attempt
     # The nodes may be checked before the first attempt. For that, an agent needs the job's environment, which comes
     # with any order. So it gets an order to stay idle.
     if node.name in nodes_under_start_check(job):
@@ -143,7 +143,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         return _order_before_first_attempt(job, node)
     if not node.boot:  # there is no agent to send an order to
         return None
-    if job.over:
+    if job.has_ended:
         return _release_order(job, current, node)
     if is_writer(job, node):  # it was chosen to write its snapshot to disk
         return JobOrder(attempt=current.number, persist=job.persist_requests, why=job.reason)
@@ -163,10 +163,10 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
 def _order_before_first_attempt(job: Job, node: Member) -> JobOrder | None:
     """Return None, unless the node has something to undo."""
     # The job has ended already, but the nodes that were checked have an order to withdraw.
-    if job.over and job.start_check is not None and node.name in job.start_check.nodes:
+    if job.has_ended and job.start_check is not None and node.name in job.start_check.nodes:
         return JobOrder(release=True, why=job.reason)
     # This job has begun no attempt, so one that the node's agent reports is left over from a lost journal.
-    if node.boot and node.attempt and not job.over:
+    if node.boot and node.attempt and not job.has_ended:
         return _idle_order(job, node)
     return None
 

@@ -3,7 +3,7 @@
 All nodes that hold a snapshot newer than every checkpoint get the order, and divide the work among themselves. The
 first success is the result. The write has failed only once no node can succeed any more.
 
-- Every end but success passes through `conclude`. The job waits in PERSISTING, and then ends as was decided, whatever
+- Every end but success passes through `end_job_after_persisting`. The job waits in PERSISTING, and then ends as was decided, whatever
   the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
 - A job that lacks a node writes while it waits for one. Its next attempt does not wait for that write.
 
@@ -36,7 +36,7 @@ WRITER_ABSENT: Final = "persist-writer"
 """The timer that runs while none of the awaited writers can be reached."""
 
 
-def conclude(context: EventContext, conclusion: Conclusion, *, at_once: bool = False) -> None:
+def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, at_once: bool = False) -> None:
     """End the job, after its snapshot has been written unless it must end `at_once`. No rank may be alive."""
     job = context.job
     holders = _find_holders(job)
@@ -177,13 +177,13 @@ def advance_persisting(context: EventContext) -> None:
 
 def handle_timer(context: EventContext, name: str) -> None:
     if name == DEADLINE:
-        give_up(context, "the time for it ran out")
+        abandon_snapshot_write(context, "the time for it ran out")
         return
     absent = ", ".join(node.name for node in _awaited_writers(context.job))
-    give_up(context, f"{absent or 'a node'} did not answer")
+    abandon_snapshot_write(context, f"{absent or 'a node'} did not answer")
 
 
-def give_up(context: EventContext, why: str) -> None:
+def abandon_snapshot_write(context: EventContext, why: str) -> None:
     context.record("persist-failed", error=why)
     _finish(context, Persisted(context.job.persist_requests, error=why))
 

@@ -34,8 +34,8 @@ _RESTARTING: Final = "restarting now, because the job has been launched again"
 
 def handle_relaunch(context: EventContext) -> None:
     job = context.job
-    attempt = job.current
-    if attempt is None or job.over:
+    attempt = job.latest_attempt
+    if attempt is None or job.has_ended:
         return
 
     attempt.missing_since_launch = attempt.nodes
@@ -84,5 +84,7 @@ def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> 
         return replace(decision, reason=_RESTARTING, backoff_s=0.0) if decision.backoff_s else decision
 
     job.spent = BudgetUsage()
-    # A `free` restart counts against no limit. `lift` keeps the decision's list of data to stop skipping.
-    return Decision(restart=True, reason=_RESTARTING, lift=decision.lift, free=True)
+    # A `is_exempt_from_limits` restart counts against no limit. `data_to_unquarantine` keeps the decision's list of data to stop skipping.
+    return Decision(
+        restart=True, reason=_RESTARTING, data_to_unquarantine=decision.data_to_unquarantine, is_exempt_from_limits=True
+    )

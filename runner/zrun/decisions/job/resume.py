@@ -16,7 +16,7 @@ def resume(context: EventContext, command: Command, who: str) -> None:
     before = context.spec
     has_new_spec = _update_spec(context, command)
     has_rollback = roll_back(context, command)
-    if not (job.over or has_new_spec or has_rollback):
+    if not (job.has_ended or has_new_spec or has_rollback):
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
 
@@ -26,7 +26,7 @@ def resume(context: EventContext, command: Command, who: str) -> None:
         node.unfit = node.excluded = ""
     if job.stage in TRAINING:
         restart_gracefully(context, context.spec.stop_grace_s, f"the job was changed{who}")
-    elif job.over:
+    elif job.has_ended:
         _reopen(context, who)
 
 
@@ -37,7 +37,7 @@ def _set_starting_point(context: EventContext, command: Command, before: JobSpec
     begin_from = _resume_from(context.spec, before, command)
     # If zrun has skipped a step for bad data, and the cause was a bug, go back before that step.
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
-    if begin_from or job.over:
+    if begin_from or job.has_ended:
         # The requested starting point stays in effect until this launch commits a checkpoint.
         job.resume = begin_from or job.resume
         job.launched_after = job.attempt

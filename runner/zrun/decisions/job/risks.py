@@ -40,7 +40,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     the error, and one that is raised while Python exits does not change the exit status.
     """
     job = context.job
-    attempt = context.job.current
+    attempt = context.job.latest_attempt
     # These two end the job before it has resumed anything, so they are not listed among the risks of its resumes.
     ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
     if not ends_before_resume and should_add(event.risk, job.resume_risks):

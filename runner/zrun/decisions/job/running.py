@@ -14,7 +14,7 @@ from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.risks import describe_checks
 from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.membership.nodes import all_members, is_member, members
+from zrun.decisions.job.membership.nodes import all_members_satisfy, is_member, members
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
 from zrun.decisions.job.state import AttemptRecord, Job, Member
@@ -28,7 +28,7 @@ _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes
 def track_setup(context: EventContext, node: Member) -> None:
     """Keep the job in SETUP while any node runs the setup commands."""
     job = context.job
-    if job.current is None or node.attempt != job.attempt:
+    if job.latest_attempt is None or node.attempt != job.attempt:
         return
     if node.doing in {Doing.STARTING, Doing.RUNNING, Doing.FINISHED} and job.stage in TRAINING:
         job.setup_done[node.name] = node.boot
@@ -53,7 +53,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
        rewrites the attempt's record and the cost of the closed incident.
     """
     job = context.job
-    current = job.current
+    current = job.latest_attempt
     if current is None or event.attempt != current.number:
         return
 
@@ -106,7 +106,11 @@ def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, ti
     """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
     if event.resumed_step:
         previous = job.attempts[-2] if len(job.attempts) > 1 else current
-        is_clean = previous is not current and previous.outcome != "fault" and previous.reached == event.resumed_step
+        is_clean = (
+            previous is not current
+            and previous.outcome != "fault"
+            and previous.highest_completed_step == event.resumed_step
+        )
         checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
         return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
@@ -148,7 +152,7 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
 def handle_suspension(context: EventContext, event: Suspended) -> None:
     """Enter or leave SUSPENDED. An external suspension of all ranks is never a hang."""
     job = context.job
-    if event.attempt != job.attempt or job.current is None:
+    if event.attempt != job.attempt or job.latest_attempt is None:
         return
     if event.stopped and job.stage in TRAINING and job.stage is not Stage.SUSPENDED:
         incident = job.open_incident
@@ -158,7 +162,7 @@ def handle_suspension(context: EventContext, event: Suspended) -> None:
         context.cancel_timers("patience", "busy")
         context.transition(Stage.SUSPENDED, "all ranks were suspended externally (by a scheduler or debugger)")
     elif not event.stopped and job.stage is Stage.SUSPENDED:
-        began = job.current.started_at is not None
+        began = job.latest_attempt.started_at is not None
         if began:
             record_recovery(context, "is running again")
         context.transition(Stage.RUNNING if began else Stage.STARTING, f"attempt {job.attempt} is running again")
@@ -167,8 +171,12 @@ def handle_suspension(context: EventContext, event: Suspended) -> None:
 def finish_if_done(context: EventContext) -> None:
     """Move to SUCCEEDED once every node of the attempt has finished."""
     job = context.job
-    current = job.current
-    if current is None or job.stage not in TRAINING or not all_members(job, "done", partial(_has_finished, job)):
+    current = job.latest_attempt
+    if (
+        current is None
+        or job.stage not in TRAINING
+        or not all_members_satisfy(job, "done", partial(_has_finished, job))
+    ):
         return
 
     current.outcome = "finished"

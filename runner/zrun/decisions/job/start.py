@@ -41,13 +41,13 @@ def try_to_start(context: EventContext) -> None:
     # Attempts must not overlap. Wait for the nodes that report running workers, and then for those of the last
     # attempt that may still have some. That attempt is `down` once none can.
     busy_nodes = describe_stray_nodes(job)
-    if not busy_nodes and job.current is not None and not job.current.down:
+    if not busy_nodes and job.latest_attempt is not None and not job.latest_attempt.down:
         busy_nodes = describe_active_nodes(job)
     if busy_nodes:
         context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(busy_nodes)}")
         return
 
-    previous_nodes = job.current.nodes if job.current is not None else ()
+    previous_nodes = job.latest_attempt.nodes if job.latest_attempt is not None else ()
     # The range of nodes narrows to a single size if the job's saved work loads only at that size.
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), previous_nodes, job.spares)
     if not placement.nodes:
@@ -70,11 +70,11 @@ def _end_as_preempted(context: EventContext, leaving_nodes: tuple[str, ...]) -> 
     job = context.job
     leaving = f"all nodes of the job are leaving ({', '.join(leaving_nodes)})"
     saves = describe_saves(job)
-    if job.policy >= Policy.V8 and job.current is not None and job.current.outcome == "stopped":
-        saves = describe_final_save(job, job.current)
+    if job.policy >= Policy.V8 and job.latest_attempt is not None and job.latest_attempt.outcome == "stopped":
+        saves = describe_final_save(job, job.latest_attempt)
     conclusion = Conclusion(Stage.PREEMPTED, leaving, saves)
     # Before V8, the job ended here without writing its snapshot to disk.
-    persist.conclude(context, conclusion, at_once=job.policy < Policy.V8)
+    persist.end_job_after_persisting(context, conclusion, at_once=job.policy < Policy.V8)
 
 
 def _wait_for_missing_nodes(context: EventContext, reason: str) -> None:
@@ -104,7 +104,9 @@ def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
     """
     job = context.job
     # A launch that takes over an unfinished job waits too, while some nodes of the old attempt have not reported.
-    is_relaunch = job.policy >= Policy.V7 and job.current is not None and bool(job.current.missing_since_launch)
+    is_relaunch = (
+        job.policy >= Policy.V7 and job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
+    )
     is_restart = job.attempt > job.launched_after and not is_relaunch
     if node_count >= context.spec.nodes_max or is_restart:
         context.cancel_timers(GATHER)
@@ -182,7 +184,7 @@ def _name_cause(job: Job, incident: Incident) -> str:
 
 def _use_standbys(context: EventContext, nodes: int) -> bool:
     """Return whether all nodes start from standbys. After an attempt that failed to start, torchrun is used."""
-    before = context.job.current
+    before = context.job.latest_attempt
     return nodes > 1 and context.spec.wants_standbys and before is not None and before.started_at is not None
 
 

@@ -292,19 +292,19 @@ class AttemptRecord(_AssignmentCache):
     """The script has finished a checkpoint of a higher step than any before."""
 
     @property
-    def reached(self) -> int:
+    def highest_completed_step(self) -> int:
         """The highest step known to be complete on any rank, from which lost steps are counted."""
         return max(self.completed, self.completed_by_any, (self.last_step or 0) - 1)
 
     @property
-    def watched(self) -> bool:
+    def were_steps_observable(self) -> bool:
         """False if it may have taken steps that zrun could not see."""
-        return not self.delegated or bool(self.reached)
+        return not self.delegated or bool(self.highest_completed_step)
 
     @property
     def has_trained(self) -> bool:
         """Also true if it has trained in steps that zrun could not count."""
-        return self.reached > 0 or self.protection is not None
+        return self.highest_completed_step > 0 or self.protection is not None
 
     @property
     def started_over(self) -> bool:
@@ -317,25 +317,25 @@ class AttemptRecord(_AssignmentCache):
 
     @property
     def end_unseen(self) -> bool:
-        """The coordinator and all agents were lost together, so it may have got much further than `reached`."""
+        """The coordinator and all agents were lost together, so it may have got much further than `highest_completed_step`."""
         return 0 < len(self.missing_since_launch) == len(self.assignments)
 
     @property
-    def index(self) -> AssignmentIndex:
+    def assignment_index(self) -> AssignmentIndex:
         return self._index_of(self.assignments)
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        return self.index.nodes
+        return self.assignment_index.nodes
 
     @property
-    def world(self) -> int | None:
+    def world_size(self) -> int | None:
         """The world size, or None until every node has reported its number of ranks."""
         counts = [self.ranks.get(assignment.node, 0) for assignment in self.assignments]
         return sum(counts) if all(counts) else None
 
     def assignment_of(self, node: str) -> NodeAssignment | None:
-        return self.index.by_node.get(node)
+        return self.assignment_index.by_node.get(node)
 
 
 @dataclass(slots=True)
@@ -650,7 +650,7 @@ class Job:
     """All of the job's deadlines, by timer name."""
 
     @property
-    def stuck(self) -> list[str]:
+    def unkillable_processes(self) -> list[str]:
         """Descriptions of the processes that could not be killed, with their nodes."""
         return [
             f"{process} on {node.name}" for node in self.nodes.values() if not node.silent for process in node.stuck
@@ -665,17 +665,22 @@ class Job:
     @property
     def _never_restarts(self) -> bool:
         # If the user has launched the job again during this attempt, another follows whatever the settings say.
-        if self.spec is None or self.current is None or self.current.missing_since_launch or self.current.superseded:
+        if (
+            self.spec is None
+            or self.latest_attempt is None
+            or self.latest_attempt.missing_since_launch
+            or self.latest_attempt.superseded
+        ):
             return False
         no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
         return self.spec.observe or self.spec.restart.policy == "never" or no_restarts
 
     @property
-    def over(self) -> bool:
+    def has_ended(self) -> bool:
         return self.stage in FINAL_STAGES
 
     @property
-    def current(self) -> AttemptRecord | None:
+    def latest_attempt(self) -> AttemptRecord | None:
         """The latest attempt, which may have ended."""
         return self.attempts[-1] if self.attempts else None
 

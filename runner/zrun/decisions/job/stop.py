@@ -28,13 +28,13 @@ GUARD_S: Final = 5.0
 def request_stop(context: EventContext, request: PendingStop) -> None:
     """Begin a stop, or merge it with the one in progress. end.py completes it once the workers have exited."""
     job = context.job
-    if job.over:
+    if job.has_ended:
         context.record("command-ignored", what=request.what, why=f"the job is already {job.state}")
         return
     # The job is already ending, and only writes its snapshot. Nothing but `zrun stop --now` interrupts that.
     if job.stage is Stage.PERSISTING:
         if request.by_force:
-            persist.give_up(context, request.why)
+            persist.abandon_snapshot_write(context, request.why)
         return
     if job.stage not in ACTIVE_STAGES:
         _stop_immediately(context, request)
@@ -66,10 +66,10 @@ def _stop_immediately(context: EventContext, request: PendingStop) -> None:
     job = context.job
     job.timed_out = request.timed_out
     newest = max((checkpoint.step for checkpoint in job.checkpoints), default=None)
-    detail = "some processes could not be killed" if job.stuck else "no process was alive"
+    detail = "some processes could not be killed" if job.unkillable_processes else "no process was alive"
     detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
-    persist.conclude(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
+    persist.end_job_after_persisting(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
 
 
 def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingStop) -> None:
@@ -105,8 +105,8 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     grace = context.spec.preempt.grace_s
     within = grace if within_s is None else max(0.0, min(within_s, grace))
     # SIGTERM is held back for the script's next save, if that is due within half of the time that is left.
-    hold_s = script_saves.hold_s(context, within) if signal == "TERM" else 0.0
-    if not context.job.over:
+    hold_s = script_saves.next_save_wait_s(context, within) if signal == "TERM" else 0.0
+    if not context.job.has_ended:
         # The nodes may vanish at this deadline. A second preemption can only bring it forward.
         context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
     request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))

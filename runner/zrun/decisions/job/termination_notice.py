@@ -17,7 +17,7 @@ from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 
 def handle_termination_notice(context: EventContext, node: Member, *, term_seen: bool) -> None:
     job = context.job
-    if job.over or not is_member(job, node.name):
+    if job.has_ended or not is_member(job, node.name):
         return
     if job.stage in LEAVING:
         # A stop or a restart is already under way. The notice matters only if it makes that restart impossible.
@@ -27,8 +27,8 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
 
     if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
         preempt(context, None, f"external SIGTERM received on {node.name}{_reason_suffix(node)}")
-    elif node.leaving_in_s is not None and job.current is not None:
-        _handle_departure(context, node, node.leaving_in_s, is_only_node=len(job.current.assignments) == 1)
+    elif node.leaving_in_s is not None and job.latest_attempt is not None:
+        _handle_departure(context, node, node.leaving_in_s, is_only_node=len(job.latest_attempt.assignments) == 1)
 
 
 def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, *, is_only_node: bool) -> None:
@@ -51,7 +51,7 @@ def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, 
     elif job.stage in TRAINING:
         context.open_incident(FaultClass.PREEMPTION, why)
         within = min(leaving_in_s, context.spec.preempt.grace_s)
-        restart_gracefully(context, within, why, script_saves.hold_s(context, within))
+        restart_gracefully(context, within, why, script_saves.next_save_wait_s(context, within))
 
 
 def _reason_suffix(node: Member) -> str:

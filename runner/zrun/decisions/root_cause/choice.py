@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.events import Suspected
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.verdict import (
     Verdict,
     failure_verdict,
@@ -39,10 +39,12 @@ def find_root_cause(
 
     `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
     """
-    ordered = sorted(_newest_of_each(failures), key=lambda failure: (weigh(failure), failure.at, failure.rank))
+    ordered = sorted(
+        _newest_of_each(failures), key=lambda failure: (root_cause_weight(failure), failure.at, failure.rank)
+    )
     likeliest = ordered[0] if ordered else None
     # ECHO and OURS are never the rank's own doing.
-    own_failure = likeliest if likeliest is not None and weigh(likeliest) <= Weight.WEAK else None
+    own_failure = likeliest if likeliest is not None and root_cause_weight(likeliest) <= Weight.WEAK else None
 
     if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
         return hang_verdict(suspicion, ordered)
@@ -50,7 +52,7 @@ def find_root_cause(
         return failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
     if lost_nodes:
         return lost_node_verdict(lost_nodes, ordered)
-    if likeliest is None or weigh(likeliest) is Weight.OURS:
+    if likeliest is None or root_cause_weight(likeliest) is Weight.OURS:
         return unknown_cause_verdict(ordered)
     return secondary_only_verdict(ordered)
 
@@ -71,7 +73,7 @@ def _outweighs_hang(likeliest: Failure | None, suspicion: Suspected, failures: S
     if likeliest.kind is FailureKind.NODE or likeliest.rank in suspicion.ranks:
         return True
     # The suspect has merely exited early, while another rank has a real error.
-    if suspicion.kind == "early-exit" and weigh(likeliest) is Weight.CAUSE:
+    if suspicion.kind == "early-exit" and root_cause_weight(likeliest) is Weight.CAUSE:
         return True
 
     # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.

@@ -192,7 +192,7 @@ def is_collective_timeout(failure: Failure) -> bool:
     return _matches_network_error(failure, _TIMEOUT)
 
 
-def weigh(failure: Failure) -> Weight:
+def root_cause_weight(failure: Failure) -> Weight:
     """Return how likely this failure is to be the root cause: by its kind, its error code, and then its text."""
     match failure.kind:
         case FailureKind.ENDED_BY_US:

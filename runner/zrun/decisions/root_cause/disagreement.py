@@ -22,7 +22,7 @@ from zrun.core.states import DIFFERENT_PATHS, FaultClass
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.events import RankPath, RollCalled, Suspected
 from zrun.decisions.hang.paths import add_source_lines
-from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, weigh
+from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, root_cause_weight
 from zrun.decisions.root_cause.excerpt import raising_file
 from zrun.decisions.root_cause.formatting import find_call, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
@@ -81,7 +81,7 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
 
     # A rank that has raised an error of its own may enter other collectives as it cleans up. So a mismatch is the cause
     # only if the failure is an abort in native code, or an ECHO: an error that merely reports a lost peer.
-    is_symptom = failure.code == ErrorCode.NATIVE_ABORT or weigh(failure) is Weight.ECHO
+    is_symptom = failure.code == ErrorCode.NATIVE_ABORT or root_cause_weight(failure) is Weight.ECHO
     return has_mismatch and is_symptom
 
 
@@ -89,7 +89,9 @@ def is_refused_by_ddp(failure: Failure) -> bool:
     """Whether DDP itself has raised, as it does in the step after one in which a rank left out an all-reduce."""
     is_plain_error = failure.exception == "RuntimeError" and failure.code == FailureKind.RAISED
     in_ddp = raising_file(failure.traceback).endswith("/torch/nn/parallel/distributed.py")
-    return is_plain_error and in_ddp and weigh(failure) is Weight.CAUSE  # the rank's own error, and not a lost peer
+    return (
+        is_plain_error and in_ddp and root_cause_weight(failure) is Weight.CAUSE
+    )  # the rank's own error, and not a lost peer
 
 
 def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list[Failure]:
@@ -98,12 +100,12 @@ def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list
     An agent reports an exit with code 0 only if another rank on the same node fails. Otherwise only `roll` shows it.
     """
     # Leave out the ranks that zrun itself has ended.
-    symptoms = [failure for failure in failures if weigh(failure) is not Weight.OURS]
+    symptoms = [failure for failure in failures if root_cause_weight(failure) is not Weight.OURS]
     exits = [path for path in roll.paths if path.exited]
     if not symptoms or not exits:
         return []
     # The exit explains the failures only if each of them reports a lost peer, and none is a timeout.
-    if any(weigh(failure) is not Weight.ECHO or is_collective_timeout(failure) for failure in symptoms):
+    if any(root_cause_weight(failure) is not Weight.ECHO or is_collective_timeout(failure) for failure in symptoms):
         return []
 
     first_at = min(failure.at for failure in symptoms)

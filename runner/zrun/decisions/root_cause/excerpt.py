@@ -56,7 +56,7 @@ def excerpt(traceback: str | None, most: int = FRAMES, *, where: str | None = No
     frames = _root_frames(traceback or "")
     user_code = _user_code(traceback, where)
     # pdb and recursion repeat a frame, and `groupby` drops those repeats.
-    user_frames = [frame for frame, _ in groupby(frames) if user_code.has(frame.file)]
+    user_frames = [frame for frame, _ in groupby(frames) if user_code.is_user_file(frame.file)]
     return [_format_frame(*frame) for frame in user_frames[-most:]]
 
 
@@ -85,7 +85,7 @@ def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool
     if not frames:
         return False
     file, _, _, code = frames[-1]
-    return _user_code(traceback, where).has(file) and code.startswith("raise")
+    return _user_code(traceback, where).is_user_file(file) and code.startswith("raise")
 
 
 def raising_file(traceback: str | None) -> str:

@@ -14,7 +14,7 @@ from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
-from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, short_type, text_of, weigh
+from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, root_cause_weight, short_type, text_of
 from zrun.decisions.root_cause.excerpt import library_call
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 
@@ -216,7 +216,7 @@ def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[
 
     if not rest:
         return f"{who} {description}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
-    other_candidates = [failure for failure in rest if weigh(failure) is weigh(cause)]
+    other_candidates = [failure for failure in rest if root_cause_weight(failure) is root_cause_weight(cause)]
     if other_candidates:
         lead_s = min(failure.at for failure in other_candidates) - cause.at
         return f"{who} {description}, {lead_s:.2f} s before the next failure that could be a cause"
@@ -251,7 +251,7 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
     """Return one reason for each weight among the failures other than the root cause."""
     reasons: list[str] = []
     for weight in Weight:
-        group = [failure for failure in rest if weigh(failure) is weight]
+        group = [failure for failure in rest if root_cause_weight(failure) is weight]
         if not group:
             continue
 

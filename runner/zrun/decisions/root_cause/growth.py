@@ -23,7 +23,7 @@ def attribute_to_growth(verdict: Verdict) -> Verdict:
         return verdict
     return replace(
         verdict,
-        headline=f"likely cause: {growth.history()}",
+        headline=f"likely cause: {growth.describe_history()}",
         because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
         same_as=f"growth|{growth.resource}",
     )

@@ -7,7 +7,7 @@ from typing import Final
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.formatting import SYMPTOM
 from zrun.decisions.root_cause.verdict import Verdict
 
@@ -53,7 +53,7 @@ def names_culprit(verdict: Verdict) -> bool:
 
 
 def _only_reports_lost_peer(failure: Failure) -> bool:
-    return weigh(failure) is Weight.ECHO
+    return root_cause_weight(failure) is Weight.ECHO
 
 
 def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:

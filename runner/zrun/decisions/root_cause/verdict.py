@@ -16,7 +16,7 @@ from zrun.decisions.root_cause.classify import (
     find_disk_full_line,
     is_collective_timeout,
     mentions_disk_full,
-    weigh,
+    root_cause_weight,
 )
 from zrun.decisions.root_cause.fault_class import classify_fault
 from zrun.decisions.root_cause.formatting import (
@@ -59,7 +59,9 @@ def failure_verdict(
     """Blame `cause`, together with all ranks that have failed in the same way."""
     signature = failure_signature(cause)
     alike = [
-        failure for failure in ordered if weigh(failure) is weigh(cause) and failure_signature(failure) == signature
+        failure
+        for failure in ordered
+        if root_cause_weight(failure) is root_cause_weight(cause) and failure_signature(failure) == signature
     ]
     rest = [failure for failure in ordered if failure not in alike]
 
@@ -156,7 +158,7 @@ def _as_evidence_of_hang(suspect: Failure, suspicion: Suspected) -> Failure:
 
 def secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
     """Find the cause if the ranks report only lost peers or timeouts. Such failures have the weight ECHO."""
-    secondary = [failure for failure in ordered if weigh(failure) is Weight.ECHO]
+    secondary = [failure for failure in ordered if root_cause_weight(failure) is Weight.ECHO]
     first = secondary[0]
     if is_collective_timeout(first):
         return _timeout_verdict(secondary, ordered)
@@ -178,7 +180,9 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure]) -
     waited = f"{waiting} waited{where} until the collective timed out"
 
     # A rank was absent if it was in no collective, and alive until zrun ended it (the weight OURS).
-    absent = [failure for failure in ordered if weigh(failure) is Weight.OURS and failure.collective is None]
+    absent = [
+        failure for failure in ordered if root_cause_weight(failure) is Weight.OURS and failure.collective is None
+    ]
     if not absent:
         return _first_to_notice_verdict(first, ordered, FaultClass.HANG, (f"{waited}; no rank is known to have died",))
 

@@ -24,20 +24,20 @@ class ResourceRequest:
     job: str
     need: Resources
     """The resources needed on each node."""
-    least: int
-    most: int
-    """`least` and `most` are the job's range of nodes."""
-    hungry: bool
+    min_nodes: int
+    max_nodes: int
+    """`min_nodes` and `max_nodes` are the job's range of nodes."""
+    is_waiting_for_nodes: bool
     """The job has no active attempt and is waiting for nodes."""
-    settled: Mapping[str, Devices] = field(default_factory=dict)
+    nodes_in_use: Mapping[str, Devices] = field(default_factory=dict)
     """The nodes that the job occupies. It keeps them as long as it may have live processes there."""
-    offered: Mapping[str, Devices] = field(default_factory=dict)
+    offered_nodes: Mapping[str, Devices] = field(default_factory=dict)
     """Unused nodes from the previous offer, which the job keeps unless an earlier job needs them."""
     spares: int = 0
-    unwanted: Callable[[str], str] = lambda _node: ""
+    exclusion_reason: Callable[[str], str] = lambda _node: ""
     """Returns why the job's placement rules exclude a node, or ""."""
-    spoiled: frozenset[str] = frozenset()
-    """Nodes in `settled` that must be replaced because they have unkillable processes."""
+    nodes_to_replace: frozenset[str] = frozenset()
+    """Nodes in `nodes_in_use` that must be replaced because they have unkillable processes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class _Allocator:
         """What is still free on each node."""
         for request in requests:
             _deduct_occupied(request, self._remaining)
-        self._nodes_by_job = {request.job: dict(request.settled) for request in requests}
+        self._nodes_by_job = {request.job: dict(request.nodes_in_use) for request in requests}
         """The nodes that each job has been given so far."""
         self._reservation: _Reservation | None = None
         """The reservation of the first waiting job."""
@@ -76,16 +76,16 @@ class _Allocator:
     def run(self) -> dict[str, JobAllocation]:
         waiting = []
         for request in self._requests:
-            if request.hungry:
+            if request.is_waiting_for_nodes:
                 has_enough_nodes = self._try_allocate(request)
                 if not has_enough_nodes:
                     waiting.append(request)
 
         if not waiting:
             for request in self._requests:
-                self._grant(request, request.most + request.spares)
+                self._grant(request, request.max_nodes + request.spares)
         elif len(waiting) == 1:  # offer a partial allocation, so that the job can report what is missing
-            self._grant(waiting[0], waiting[0].most)
+            self._grant(waiting[0], waiting[0].max_nodes)
 
         why = {request.job: self._explain_wait(request) for request in waiting}
         return {job: JobAllocation(nodes, why.get(job, "")) for job, nodes in self._nodes_by_job.items()}
@@ -96,11 +96,13 @@ class _Allocator:
         The first job that must wait for others gets a reservation.
         """
         held_nodes = [
-            node for node in self._nodes_by_job[request.job] if node in self._remaining and node not in request.spoiled
+            node
+            for node in self._nodes_by_job[request.job]
+            if node in self._remaining and node not in request.nodes_to_replace
         ]
         free_nodes = self._eligible_nodes(request)
-        if len(held_nodes) + len(free_nodes) >= request.least:
-            self._grant(request, request.most, free_nodes)
+        if len(held_nodes) + len(free_nodes) >= request.min_nodes:
+            self._grant(request, request.max_nodes, free_nodes)
             return True
 
         if self._reservation is None:
@@ -112,23 +114,23 @@ class _Allocator:
     def _eligible_nodes(self, request: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
         job_nodes = self._nodes_by_job[request.job]
-        # A node is `alone` if one job has exclusive use of it.
+        # A node is `is_exclusive` if one job has exclusive use of it.
         eligible_nodes = [
             node
             for node, remaining in self._remaining.items()
-            if not remaining.alone and node not in job_nodes and not self._obstacle(request, remaining)
+            if not remaining.is_exclusive and node not in job_nodes and not self._obstacle(request, remaining)
         ]
         return sorted(
-            eligible_nodes, key=lambda node: (node not in request.offered, not self._remaining[node].jobs, node)
+            eligible_nodes, key=lambda node: (node not in request.offered_nodes, not self._remaining[node].jobs, node)
         )
 
     def _obstacle(self, request: ResourceRequest, remaining: FreeCapacity) -> str:
         """Return why the job cannot have the node whose free capacity is `remaining`, or ""."""
         node = remaining.capacity.node
         return (
-            remaining.capacity.closed
-            or remaining.lacks(request.need)
-            or request.unwanted(node)
+            remaining.capacity.unavailable_reason
+            or remaining.describe_shortage(request.need)
+            or request.exclusion_reason(node)
             or (self._reservation.forbids(request, node) if self._reservation is not None else "")
         )
 
@@ -136,7 +138,7 @@ class _Allocator:
         """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
         job_nodes = self._nodes_by_job[request.job]
         # Nodes with unkillable processes stay with the job, but do not count as usable.
-        most += len(request.spoiled)
+        most += len(request.nodes_to_replace)
         if len(job_nodes) >= most:
             return
 
@@ -149,9 +151,9 @@ class _Allocator:
             if self._reservation is not None and self._reservation.forbids(request, node):
                 continue  # the nodes just taken have made this one necessary for the reservation
 
-            offered_devices = request.offered.get(node)
+            offered_devices = request.offered_nodes.get(node)
             devices: Devices = None
-            if offered_devices is not None and set(offered_devices) <= set(remaining.free):
+            if offered_devices is not None and set(offered_devices) <= set(remaining.free_gpus):
                 devices = offered_devices
             # `take` deducts the job's needs from the node, and chooses the GPUs if `devices` is None.
             job_nodes[node] = remaining.take(request.job, request.need, devices)
@@ -162,7 +164,7 @@ class _Allocator:
         """Explain why suitable nodes are unavailable to the job, grouped by reason."""
         by_reason: dict[str, list[str]] = {}
         for node, remaining in self._remaining.items():
-            if node not in self._nodes_by_job[request.job] and not request.unwanted(node):
+            if node not in self._nodes_by_job[request.job] and not request.exclusion_reason(node):
                 by_reason.setdefault(self._obstacle(request, remaining) or "free, but not enough", []).append(node)
         reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
         return "; ".join(reasons)
@@ -181,11 +183,11 @@ class _Reservation:
         self, request: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
     ) -> None:
         self._waiting = request
-        # A `closed` node accepts no job now. It still counts if it is `returning`, that is, only briefly unavailable.
+        # A `unavailable_reason` node accepts no job now. It still counts if it is `is_expected_back`, that is, only briefly unavailable.
         self._remaining = {
             capacity.node: FreeCapacity.of(capacity)
             for capacity in capacities
-            if capacity.returning or not capacity.closed
+            if capacity.is_expected_back or not capacity.unavailable_reason
         }
 
         self._fitting_if_empty = self._usable_nodes()
@@ -196,7 +198,7 @@ class _Reservation:
         """The nodes on which it fits beside the later jobs."""
 
         # If those are too few, the job must also wait for some later jobs. Choose the nodes with the fewest of them.
-        shortfall = max(0, request.least - len(self._still_fitting))
+        shortfall = max(0, request.min_nodes - len(self._still_fitting))
         occupied_nodes = sorted(
             self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._remaining[node].jobs), node)
         )
@@ -208,13 +210,15 @@ class _Reservation:
         return {
             node
             for node, remaining in self._remaining.items()
-            if node not in request.spoiled and not remaining.lacks(request.need) and not request.unwanted(node)
+            if node not in request.nodes_to_replace
+            and not remaining.describe_shortage(request.need)
+            and not request.exclusion_reason(node)
         }
 
     @property
     def is_satisfiable(self) -> bool:
         """Whether the job fits once all others have ended. If not, it does not hold up later jobs."""
-        return len(self._fitting_if_empty) >= self._waiting.least
+        return len(self._fitting_if_empty) >= self._waiting.min_nodes
 
     def forbids(self, request: ResourceRequest, node: str) -> str:
         """Return why this request may not take the node, or "" if it may."""
@@ -223,7 +227,7 @@ class _Reservation:
         reason = f"reserved for {self._waiting.job}, which was submitted first"
         if node in self._awaited:
             return reason
-        has_nodes_to_spare = len(self._still_fitting) > self._waiting.least
+        has_nodes_to_spare = len(self._still_fitting) > self._waiting.min_nodes
         if node not in self._still_fitting or has_nodes_to_spare:
             return ""
 
@@ -231,24 +235,24 @@ class _Reservation:
         remaining = self._remaining[node]
         trial = FreeCapacity(
             remaining.capacity,
-            list(remaining.free),
+            list(remaining.free_gpus),
             remaining.memory_bytes,
             remaining.shm_bytes,
             remaining.jobs,
-            remaining.alone,
+            remaining.is_exclusive,
         )
         trial.take(request.job, request.need)
-        return reason if trial.lacks(self._waiting.need) else ""
+        return reason if trial.describe_shortage(self._waiting.need) else ""
 
     def record_allocation(self, request: ResourceRequest, node: str) -> None:
         """Deduct what a later job has just been given on `node`."""
         if request.job != self._waiting.job and node in self._remaining:
             self._remaining[node].take(request.job, request.need)
-            if self._remaining[node].lacks(self._waiting.need):
+            if self._remaining[node].describe_shortage(self._waiting.need):
                 self._still_fitting.discard(node)
 
 
 def _deduct_occupied(request: ResourceRequest, remaining: Mapping[str, FreeCapacity]) -> None:
-    for node, devices in request.settled.items():
+    for node, devices in request.nodes_in_use.items():
         if node in remaining:
             remaining[node].take(request.job, request.need, devices)

@@ -23,9 +23,9 @@ class NodeCapacity:
     gpus: int = 0
     memory_bytes: int = 0
     shm_bytes: int = 0
-    closed: str = ""
+    unavailable_reason: str = ""
     """Why no job may start on the node now."""
-    returning: bool = False
+    is_expected_back: bool = False
     """The node is only briefly unavailable, so it still counts toward reservations."""
 
 
@@ -34,28 +34,28 @@ class FreeCapacity:
     """A node's unallocated capacity."""
 
     capacity: NodeCapacity
-    free: list[int] = field(default_factory=list)
+    free_gpus: list[int] = field(default_factory=list)
     """The indexes of the free GPUs."""
     memory_bytes: int = 0
     shm_bytes: int = 0
     jobs: tuple[str, ...] = ()
-    alone: bool = False
+    is_exclusive: bool = False
     """One job has exclusive use of the node."""
 
     @classmethod
     def of(cls, capacity: NodeCapacity) -> "FreeCapacity":
         return cls(capacity, list(range(capacity.gpus)), capacity.memory_bytes, capacity.shm_bytes)
 
-    def lacks(self, need: Resources) -> str:
+    def describe_shortage(self, need: Resources) -> str:
         """Return why the request does not fit on the node, or "" if it does."""
-        if self.jobs and (self.alone or need == WHOLE_NODE):
-            return f"{', '.join(self.jobs)} {'has exclusive use' if self.alone else 'is using it'}"
+        if self.jobs and (self.is_exclusive or need == WHOLE_NODE):
+            return f"{', '.join(self.jobs)} {'has exclusive use' if self.is_exclusive else 'is using it'}"
 
         shortages: list[str] = []
-        if need.gpus is None and len(self.free) < self.capacity.gpus:
+        if need.gpus is None and len(self.free_gpus) < self.capacity.gpus:
             shortages.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
-        elif need.gpus is not None and need.gpus > len(self.free):
-            shortages.append(f"{len(self.free)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
+        elif need.gpus is not None and need.gpus > len(self.free_gpus):
+            shortages.append(f"{len(self.free_gpus)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
 
         for name, requested, total, left in (
             ("memory", need.memory_bytes, self.capacity.memory_bytes, self.memory_bytes),
@@ -68,10 +68,10 @@ class FreeCapacity:
     def take(self, job: str, need: Resources, devices: Devices = None) -> Devices:
         """Allocate resources to a job and return its GPUs. `devices` are the GPUs that it already holds."""
         if devices is None and need.gpus is not None:
-            devices = tuple(self.free[: need.gpus])
-        self.free = [] if devices is None else [index for index in self.free if index not in devices]
+            devices = tuple(self.free_gpus[: need.gpus])
+        self.free_gpus = [] if devices is None else [index for index in self.free_gpus if index not in devices]
         self.memory_bytes -= need.memory_bytes or 0
         self.shm_bytes -= need.shm_bytes or 0
-        self.alone = self.alone or need == WHOLE_NODE
+        self.is_exclusive = self.is_exclusive or need == WHOLE_NODE
         self.jobs = (*self.jobs, job)
         return devices

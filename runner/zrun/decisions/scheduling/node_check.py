@@ -58,30 +58,30 @@ class PairResult:
 
 @dataclass(frozen=True, slots=True)
 class CheckVerdict:
-    """`faulty` and `unclear` map nodes to their problems. `links` are failed pairs whose nodes passed with others."""
+    """`faulty_nodes` and `inconclusive_nodes` map nodes to their problems. `failed_links` are failed pairs whose nodes passed with others."""
 
-    passed: list[str]
-    faulty: dict[str, str]
-    links: list[Pair]
-    unclear: dict[str, str]
+    passed_nodes: list[str]
+    faulty_nodes: dict[str, str]
+    failed_links: list[Pair]
+    inconclusive_nodes: dict[str, str]
     set_aside: dict[str, str] = field(default_factory=dict)
     """Nodes that were not waited for, as their all-reduce with a good partner took too long. They may be just slow."""
     bandwidths: list[tuple[str, str, int]] = field(default_factory=list)
     """Each measured pair, with its bytes per second."""
-    slow: dict[str, str] = field(default_factory=dict)
+    slow_nodes: dict[str, str] = field(default_factory=dict)
     """The nodes that have passed, but far below the others' bandwidth, each with the figures."""
 
     @property
     def summary(self) -> str:
         problems = [
-            *(f"{node} failed ({problem})" for node, problem in self.faulty.items()),
+            *(f"{node} failed ({problem})" for node, problem in self.faulty_nodes.items()),
             *(f"{node} was set aside ({problem})" for node, problem in self.set_aside.items()),
-            *(f"the link between {first} and {second} failed" for first, second in self.links),
-            *(f"{node} is slow ({figures})" for node, figures in self.slow.items()),
-            *(f"no conclusion for {node} ({problem})" for node, problem in self.unclear.items()),
+            *(f"the link between {first} and {second} failed" for first, second in self.failed_links),
+            *(f"{node} is slow ({figures})" for node, figures in self.slow_nodes.items()),
+            *(f"no conclusion for {node} ({problem})" for node, problem in self.inconclusive_nodes.items()),
         ]
-        total = len(self.passed) + len(self.faulty) + len(self.set_aside) + len(self.unclear)
-        return "; ".join([f"{len(self.passed)} of {total} nodes passed", *problems[:_MAX_LISTED]])
+        total = len(self.passed_nodes) + len(self.faulty_nodes) + len(self.set_aside) + len(self.inconclusive_nodes)
+        return "; ".join([f"{len(self.passed_nodes)} of {total} nodes passed", *problems[:_MAX_LISTED]])
 
 
 def round_limit_s(timeout_s: float) -> float:
@@ -149,12 +149,14 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
                 faulty[node] = problems[node]
 
     return CheckVerdict(
-        passed=[node for node in nodes if node in passed],
-        faulty=faulty,
-        links=[result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
-        unclear={node: problem for node, problem in problems.items() if node not in passed and node not in faulty},
+        passed_nodes=[node for node in nodes if node in passed],
+        faulty_nodes=faulty,
+        failed_links=[result.nodes for result in results if result.failed and passed.issuperset(result.nodes)],
+        inconclusive_nodes={
+            node: problem for node, problem in problems.items() if node not in passed and node not in faulty
+        },
         bandwidths=[(*result.nodes, result.bytes_per_s) for result in results if result.bytes_per_s],
-        slow=_find_slow(results),
+        slow_nodes=_find_slow(results),
     )
 
 

@@ -3,8 +3,8 @@
 This cluster-wide state changes only through journaled events, so it survives a coordinator restart. It stores token
 digests, never tokens.
 
-No job starts on a node in *quarantine*. Each fault that a node causes is a *strike*, and `closed` says whether it has
-had too many. A *join token* admits one new agent to the cluster, and `refusal` and `invited` check it.
+No job starts on a node in *quarantine*. Each fault that a node causes is a *strike*, and `quarantine_reason` says whether it has
+had too many. A *join token* admits one new agent to the cluster, and `token_refusal_reason` and `has_unexpired_token` check it.
 """
 
 from dataclasses import dataclass, field
@@ -85,7 +85,7 @@ class NodeRegistry:
             history.until = now + min(QUARANTINE_S * 2**history.times, LONGEST_S)
             history.times += 1
 
-    def closed(self, node: str, now: float) -> str:
+    def quarantine_reason(self, node: str, now: float) -> str:
         """Return why the node is quarantined, or "" if it is not."""
         history = self.conduct.get(node)
         if history is None or now >= history.until:
@@ -94,7 +94,7 @@ class NodeRegistry:
             return f"quarantined after a hardware fault ({history.strikes[-1][1]})"
         return f"quarantined after {len(history.strikes)} faults within an hour (the last: {history.strikes[-1][1]})"
 
-    def refusal(self, digest: str, node: str, boot: str, now: float) -> str:
+    def token_refusal_reason(self, digest: str, node: str, boot: str, now: float) -> str:
         """Return why the join token is invalid for this agent, or "" if it is valid."""
         invitation = self.invitations.get(digest)
         if invitation is None:
@@ -105,6 +105,6 @@ class NodeRegistry:
             return "this join token has expired"
         return ""
 
-    def invited(self, digest: str, now: float) -> bool:
+    def has_unexpired_token(self, digest: str, now: float) -> bool:
         """Return whether the join token is known and has not expired."""
         return digest in self.invitations and self.invitations[digest].until > now

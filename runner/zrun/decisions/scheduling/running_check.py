@@ -30,11 +30,11 @@ _NO_ANSWER: Final = CheckOutcome("startup", "the agent did not answer")
 
 @dataclass(slots=True, eq=False)
 class PairTest:
-    """One pair's test in progress. `reducing` holds the time at which each node entered the all-reduce."""
+    """One pair's test in progress. `entered_all_reduce_at` holds the time at which each node entered the all-reduce."""
 
     nodes: Pair
     deadline: float
-    reducing: dict[str, float] = field(default_factory=dict)
+    entered_all_reduce_at: dict[str, float] = field(default_factory=dict)
     outcomes: dict[str, CheckOutcome] = field(default_factory=dict)
     answered_at: float = 0.0
     result: PairResult | None = None
@@ -45,14 +45,18 @@ class PairTest:
 
     def reducing_s(self, now: float) -> float | None:
         """Return how long both nodes have been in the all-reduce, which excludes their imports."""
-        return now - max(self.reducing.values()) if len(self.reducing) == len(self.nodes) else None
+        return (
+            now - max(self.entered_all_reduce_at.values())
+            if len(self.entered_all_reduce_at) == len(self.nodes)
+            else None
+        )
 
-    def settle(self, now: float, is_present: Callable[[str], bool]) -> None:
+    def set_result_if_final(self, now: float, is_present: Callable[[str], bool]) -> None:
         """Set the result once no further answer can change it. A node that has not answered gets an assumed outcome."""
         awaited = [node for node in self.nodes if node not in self.outcomes]
         failure = next((outcome for outcome in self.outcomes.values() if outcome.stage != "done"), None)
 
-        if failure is not None and all(node in self.reducing for node in awaited):
+        if failure is not None and all(node in self.entered_all_reduce_at for node in awaited):
             # A node that waits in the all-reduce for a failed partner can only fail too.
             assumed_outcome = CheckOutcome("all-reduce", failure.error)
         elif failure is not None and failure.stage == "startup":
@@ -96,7 +100,7 @@ class Check:
         """Advance the check, and return its verdict, or None while it goes on."""
         for test in self.tests:
             if test.result is None:
-                test.settle(now, is_present)
+                test.set_result_if_final(now, is_present)
 
         results = [test.result for test in self.tests if test.result is not None]
         running = [test for test in self.tests if test.result is None]
@@ -120,7 +124,7 @@ class Check:
 
     def _are_nodes_cleared(self, results: Sequence[PairResult]) -> bool:
         """Return whether every node has passed with some partner, and no bandwidth remains to be compared."""
-        all_passed = len(evaluate(self._nodes, results).passed) == len(self._nodes)
+        all_passed = len(evaluate(self._nodes, results).passed_nodes) == len(self._nodes)
         return all_passed and not in_slow_pairs(results) and not needs_all_pairs(self._nodes, results)
 
     def _begin_round(self, pairs: Sequence[Pair], now: float) -> None:
@@ -147,8 +151,8 @@ class Check:
         late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
         worst_case = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
 
-        undecided = any(node in worst_case.unclear for test in overdue for node in test.nodes)
-        if undecided or self._can_replace is None or not self._can_replace(worst_case.faulty):
+        undecided = any(node in worst_case.inconclusive_nodes for test in overdue for node in test.nodes)
+        if undecided or self._can_replace is None or not self._can_replace(worst_case.faulty_nodes):
             return None
-        aside = {node: problem for node, problem in worst_case.faulty.items() if node not in certain.faulty}
-        return replace(worst_case, faulty=certain.faulty, set_aside=aside)
+        aside = {node: problem for node, problem in worst_case.faulty_nodes.items() if node not in certain.faulty_nodes}
+        return replace(worst_case, faulty_nodes=certain.faulty_nodes, set_aside=aside)

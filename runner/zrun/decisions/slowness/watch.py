@@ -18,9 +18,9 @@ class SlownessWatch:
     """
 
     def __init__(self) -> None:
-        self.mean: Account | None = None
+        self.mean_time_account: Account | None = None
         """The mean of the latest accounts of the *typical* ranks: all but those that only wait while others save."""
-        self.spent: Account | None = None
+        self.last_interval_account: Account | None = None
         """What those ranks have spent between the last two looks."""
         self._accounts: Mapping[int, Account] = {}
         self._slow_saves = SlowSaveDetector()
@@ -43,16 +43,16 @@ class SlownessWatch:
         mean_of_all_ranks = mean_account(accounts.values())
         earlier = self._accounts
         self._accounts = dict(accounts)
-        self.mean = job_account(accounts)
+        self.mean_time_account = job_account(accounts)
 
         if accounts.keys() != earlier.keys() or mean_of_all_ranks.total_s < mean_account(earlier.values()).total_s:
-            self.spent = None
+            self.last_interval_account = None
             self._slow_saves = SlowSaveDetector()
             self._data_wait = DataWaitDetector()
             self._slowdown = SlowdownDetector()
         else:
             earlier_mean = mean_account(earlier[rank] for rank in typical_ranks(accounts))
-            self.spent = self.mean.since(earlier_mean)
+            self.last_interval_account = self.mean_time_account.since(earlier_mean)
 
         longest_saver = max(accounts.values(), key=lambda account: account.parts_s[Part.SAVE])
         return [

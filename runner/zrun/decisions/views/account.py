@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from zrun.core.batches.bad_samples import BadSample
-from zrun.core.batches.batch_id import names_ordinal, ordinal_of
+from zrun.core.batches.batch_id import is_ordinal_id, ordinal_of
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
@@ -110,4 +110,4 @@ def name_skipped(entry: str) -> str:
     if (sample := BadSample.parse(entry)) is not None:
         return sample.label
     # Under Trainer and Lightning, an entry has only a step's number, such as s001840.
-    return f"step {ordinal_of(entry)}" if names_ordinal(entry) else f"batch {entry}"
+    return f"step {ordinal_of(entry)}" if is_ordinal_id(entry) else f"batch {entry}"

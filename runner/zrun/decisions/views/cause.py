@@ -13,12 +13,12 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.states import DIFFERENT_PATHS, FaultClass
 from zrun.core.strings.formatting import format_list, format_ranks, format_ranks_with
-from zrun.decisions.advice.evidence import gather
+from zrun.decisions.advice.evidence import gather_evidence
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import has_timed_out
 from zrun.decisions.events import Suspected
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
@@ -47,7 +47,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
 
     # The evidence says what went wrong (`cause`), and in which phase of the job (`when`).
-    evidence = gather(job, incident, verdict)
+    evidence = gather_evidence(job, incident, verdict)
     failure = verdict.failure
     attempt = job.find_attempt(incident.attempt)
     on_nodes = ""
@@ -77,7 +77,7 @@ def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
     reasons = list_paths(verdict.paths)
     for failure in incident.failures:
         # Failures of the weight ECHO or more are secondary: the rank has lost a peer, or zrun has ended it.
-        if failure.exception and weigh(failure) < Weight.ECHO:
+        if failure.exception and root_cause_weight(failure) < Weight.ECHO:
             return [*reasons, truncate_line(f"rank {failure.rank} raised {failure.describe()}")]
         if failure.noticed and not failure.exception:  # a caught error may have sent the rank on its other path
             return [*reasons, truncate_line(f"rank {failure.rank} {failure.noticed}")]
@@ -89,7 +89,7 @@ def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
     text = f"{who} ran out of {_EXHAUSTED[evidence.cause]}{during}"
     # `growth` is a leak that was measured before the failure.
     if failure.growth is not None:
-        return f"{text}; likely cause: {_without_ids(failure.growth.history())}"
+        return f"{text}; likely cause: {_without_ids(failure.growth.describe_history())}"
     # A killed rank has no error to quote. torch's out-of-memory message, recognized by its figures, would only repeat
     # the sentence at length.
     is_error_redundant = not failure.exception or parse_figures(failure.message or "") is not None
@@ -115,8 +115,8 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
     stall = incident.suspected  # what the hang detector has seen, if anything
     failure = verdict.failure
     if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
-        # `words["timeout"]` is " of " and the duration, or "" if that is unknown.
-        timeout = f"the script's collective timeout{evidence.words['timeout']}"
+        # `template_values["timeout"]` is " of " and the duration, or "" if that is unknown.
+        timeout = f"the script's collective timeout{evidence.template_values['timeout']}"
         if failure is not None and has_timed_out(failure):
             return f"{who} waited for other ranks until {timeout}"
         if Sign.WORKING in evidence.signs:

@@ -21,7 +21,7 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
     view = [_on_disk(record) for record in job.checkpoints[-_MAX_CHECKPOINTS:]]
 
     node_snapshots = [copy for copy in copies if copy is not None]
-    if not job.over and node_snapshots and len(node_snapshots) == len(copies):
+    if not job.has_ended and node_snapshots and len(node_snapshots) == len(copies):
         step = min(step for step, _ in node_snapshots)
         view.append(
             {

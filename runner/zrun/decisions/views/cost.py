@@ -49,7 +49,7 @@ def _repeated_s(incident: Incident, ended: AttemptRecord) -> float | None:
     """Return the lost steps at the average pace of the attempt that made them."""
     if not incident.steps_lost:
         return incident.steps_lost
-    steps = ended.reached - (ended.first_step or 0)
+    steps = ended.highest_completed_step - (ended.first_step or 0)
     if ended.started_at is None or not ended.first_step or steps <= 0:
         return None
     trained_s = incident.opened_at - (incident.detected_s or 0.0) - ended.started_at

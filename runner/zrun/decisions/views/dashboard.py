@@ -46,18 +46,18 @@ _FEW_RANKS: Final = 16
 class LiveReports:
     """The combined latest reports of a job's nodes."""
 
-    blocks: Sequence[NodeRows] = ()
+    node_rows: Sequence[NodeRows] = ()
     """In the order of their ranks."""
     total_steps: int = 0
     metrics: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     left_behind: Sequence[str] = ()
     """Descriptions of processes or files that the nodes could not remove."""
-    copies: Sequence[tuple[int, int] | None] = ()
+    node_snapshots: Sequence[tuple[int, int] | None] = ()
     """(step, bytes) of the snapshot on each node of the newest attempt, or None for a node without one."""
-    saves: SaveSeconds = field(default_factory=dict)
+    save_seconds: SaveSeconds = field(default_factory=dict)
     """The seconds for which saves have blocked training, by attempt."""
-    standings: Callable[[str], Standings] = lambda _: {}
+    collective_positions_of: Callable[[str], Standings] = lambda _: {}
     """Given a node's name, returns which collectives its stalled ranks have reached."""
     standstill: Standstill = ADVANCING
     """Since when the job has made no progress."""
@@ -69,12 +69,12 @@ class LiveReports:
 
 def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     """Return the job's live status at machine time `now`."""
-    job_pace = pace(reports.blocks)
+    job_pace = pace(reports.node_rows)
     hung = hung_ranks(job)
     world = 0
-    if job.current is not None and not job.over:
-        world = job.current.world or 0
-    ranks = ranks_view(reports.blocks, hung, world, over=job.over, blamed=_root_cause_ranks(job))
+    if job.latest_attempt is not None and not job.has_ended:
+        world = job.latest_attempt.world_size or 0
+    ranks = ranks_view(reports.node_rows, hung, world, over=job.has_ended, blamed=_root_cause_ranks(job))
 
     return {
         "job": job.job,
@@ -84,17 +84,22 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "step": reached_step(job, job_pace.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(job_pace.step_s, 6) or None,
-        "goodput": goodput(job, now, job_pace.completed, reports.standstill, reports.saves),
-        "spent": time_by_cause(job, now, job_pace.completed, reports.standstill, reports.saves),
+        "goodput": goodput(job, now, job_pace.completed_step, reports.standstill, reports.save_seconds),
+        "spent": time_by_cause(job, now, job_pace.completed_step, reports.standstill, reports.save_seconds),
         **overdue_view(job, now, reports.standstill),
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),
         "memory_copy": next(
-            (checkpoint for checkpoint in checkpoints_view(job, reports.copies) if checkpoint["tier"] == "memory"), None
+            (
+                checkpoint
+                for checkpoint in checkpoints_view(job, reports.node_snapshots)
+                if checkpoint["tier"] == "memory"
+            ),
+            None,
         ),
         "resume_point": resume_point_view(
-            job, common_snapshot_step(reports.copies), reports.missing_mirrors, reports.mirrored_step
+            job, common_snapshot_step(reports.node_snapshots), reports.missing_mirrors, reports.mirrored_step
         ),
         "ranks": ranks,
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
@@ -164,10 +169,10 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     blamed = _root_cause_ranks(job)
     hung = hung_ranks(job)
     views = []
-    for block, row in select_rows(reports.blocks, first, count):
-        positions = reports.standings(block.node).get(row.rank, ())
+    for block, row in select_rows(reports.node_rows, first, count):
+        positions = reports.collective_positions_of(block.node).get(row.rank, ())
         # The "" stands for the name of a custom phase, which the packed rows do not carry.
-        rank = rank_view(row, block.heard_s, "", positions, hung, reports.standstill.limit_s, over=job.over)
+        rank = rank_view(row, block.report_age_s, "", positions, hung, reports.standstill.limit_s, over=job.has_ended)
         view: PlacedRank = {"node": block.node, **rank}
         if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
@@ -177,7 +182,7 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
 
 def _root_cause_ranks(job: Job) -> list[int] | None:
     """Return the ranks that caused the latest attempt's failure, or None if that is unknown."""
-    exits = [end for on_node in job.current.ends.values() for end in on_node] if job.current else []
+    exits = [end for on_node in job.latest_attempt.ends.values() for end in on_node] if job.latest_attempt else []
     if blamed := _ranks_in_verdict(job):
         # A rank that has exited early with code 0 may be the cause, but is not shown as failed.
         exited_early = {end.rank for end in exits if end.kind is FailureKind.EARLY}

@@ -91,7 +91,7 @@ def _in_stages(job: Job, end: float) -> dict[str, float]:
     spent = dict.fromkeys([*_CAUSE.values(), "again", "save", "hang", "unseen", _OVER], 0.0)
     for stage, seconds in job.in_stage.items():
         spent[_CAUSE.get(stage, _OVER)] += seconds
-    if not job.over:
+    if not job.has_ended:
         spent[_CAUSE[job.stage]] += max(0.0, end - job.stage_since)
     return spent
 
@@ -128,7 +128,7 @@ def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
     """Return how long the job stood still while it was RUNNING. An attempt's hang and its standstill overlap."""
     hung = _hung_by_attempt(job, end)
     for attempt, span in _standstills(job, standstill):
-        goes_on = attempt is job.current and job.stage is Stage.RUNNING
+        goes_on = attempt is job.latest_attempt and job.stage is Stage.RUNNING
         # The job was last seen RUNNING at `span.until`, and has left that stage within one sampling interval (EVERY_S).
         until = end if goes_on else min(end, span.until + EVERY_S)
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)

@@ -95,7 +95,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "exit_code": failure.exit_code if failure and not is_ended_by_zrun else None,
             "signal": failure.signal if failure and not is_ended_by_zrun else None,
             "code": failure.code if failure and has_code else incident.fault.value,
-            "step_range": failure.step_range if failure else None,
+            "step_range": failure.device_error_steps if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
             "step": _first_known(failure.named_step if failure else None, hang_report.step if hang_report else None),

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from zrun.core.strings.formatting import truncate
 from zrun.core.strings.scrubber import find_secrets, scrub_words
-from zrun.core.strings.text import encodable
+from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.schema import JobVerdict
 
 MAX_FILTER_LENGTH: Final = 200
@@ -15,7 +15,7 @@ _LONGEST_COMMAND: Final = 2000
 
 def format_command(words: Sequence[str]) -> str:
     """Return a command for display, without its credentials."""
-    return truncate(str(encodable(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND]))))), _LONGEST_COMMAND)
+    return truncate(str(escape_surrogates(shlex.join(scrub_words(tuple(words[:_LONGEST_COMMAND]))))), _LONGEST_COMMAND)
 
 
 def first_start(status: JobVerdict) -> str | None:

@@ -21,7 +21,7 @@ _TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {
 def next_step(job: Job) -> str | None:
     """Return what the user should do next, or None if that is a plain `zrun resume`."""
     hint = _failure_hint(job)
-    if job.spec is None or not job.over or job.state is JobState.SUCCEEDED:
+    if job.spec is None or not job.has_ended or job.state is JobState.SUCCEEDED:
         return hint
     # zrun has only observed the job, and has nothing to resume from. So the user continues as without zrun.
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
@@ -72,18 +72,18 @@ def _may_have_progress(job: Job, spec: JobSpec) -> bool:
     has_own_directory = spec.checkpoint.dir != Checkpoint().dir  # it may hold saves from before this run
     if job.checkpoints or job.script_save or has_own_directory:
         return True
-    return any(attempt.reached for attempt in job.attempts)
+    return any(attempt.highest_completed_step for attempt in job.attempts)
 
 
 def _failure_hint(job: Job) -> str | None:
     """What to do about a failed job that a plain `zrun resume` would not fix."""
-    if job.state is JobState.FAILED and job.current and job.current.fatal_risk:
-        return job.current.fatal_risk.hint or None
+    if job.state is JobState.FAILED and job.latest_attempt and job.latest_attempt.fatal_risk:
+        return job.latest_attempt.fatal_risk.hint or None
     return (job.incidents[-1].hint or None) if fatal_incident(job) else None
 
 
 def fatal_incident(job: Job) -> int | None:
     """Return the number of the incident that has failed the job. A job that a resume risk has failed has none."""
-    if job.state is not JobState.FAILED or not job.incidents or (job.current and job.current.fatal_risk):
+    if job.state is not JobState.FAILED or not job.incidents or (job.latest_attempt and job.latest_attempt.fatal_risk):
         return None
     return job.incidents[-1].number

@@ -28,7 +28,7 @@ from zrun.wire.usage import NodeUsage
 class LiveNode:
     """A node's latest report on the job's current attempt."""
 
-    heard_s: float = 0.0
+    report_age_s: float = 0.0
     """Age of the report."""
     connected: bool = True
     rows: Sequence[RankRow] = ()
@@ -38,24 +38,24 @@ class LiveNode:
     """Metrics reported by the script. Only the node of rank 0 has them."""
     phase_names: Mapping[int, str] = field(default_factory=dict)
     """Rank -> name of the script's own phase it is in."""
-    standings: Standings = field(default_factory=dict)
+    collective_positions: Standings = field(default_factory=dict)
     """Each stalled rank's newest collective in each of its process groups."""
     warnings: Sequence[str] = ()
     left_behind: Sequence[str] = ()
     host: str = ""
     gpus: Sequence[GpuStatus] = ()
-    standbys: Sequence[int] = ()
+    standby_bytes: Sequence[int] = ()
     """Bytes of memory used by each standby worker."""
-    mirrored: int = 0
+    mirrored_bytes: int = 0
     """Bytes of another node's state that it keeps in memory."""
-    held: HeldMemory | None = None
+    held_memory: HeldMemory | None = None
     """The host memory that zrun holds on the node, by use."""
     usage: NodeUsage | None = None
-    session: bool = False
+    uses_session: bool = False
     """The script uses zrun's Session."""
-    memory: tuple[int, int] | None = None
+    newest_snapshot: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
-    accounts: Mapping[int, Account] = field(default_factory=dict)
+    time_accounts: Mapping[int, Account] = field(default_factory=dict)
     """The time accounts of the newest attempt, by rank."""
     missing_mirror: str = ""
     """Why this node has no usable copy of its neighbour's snapshots; empty if all is well."""
@@ -70,16 +70,16 @@ def nodes_view(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
     """Describe all nodes. A rank counts as stalled after `limit_s` without progress."""
     hung = hung_ranks(job)
     view = [
-        _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.over)
+        _node(name, job.nodes.get(name), nodes.get(name), hung, limit_s, over=job.has_ended)
         for name in _node_names(job, nodes)
     ]
-    spares = set(job.spares) if not job.over else set()
+    spares = set(job.spares) if not job.has_ended else set()
     return [{**node, "state": "spare"} if node["state"] == "ok" and node["node"] in spares else node for node in view]
 
 
 def _node_names(job: Job, nodes: Nodes) -> list[str]:
     """Nodes of the newest attempt in the order of their ranks, then those that only wait."""
-    assigned = list(job.current.nodes) if job.current is not None else []
+    assigned = list(job.latest_attempt.nodes) if job.latest_attempt is not None else []
     return assigned + sorted({*job.nodes, *nodes}.difference(assigned))
 
 
@@ -94,20 +94,26 @@ def _node(
     for row in last_report.rows:
         own_phase = last_report.phase_names.get(row.rank, "")
         view = rank_view(
-            row, last_report.heard_s, own_phase, last_report.standings.get(row.rank, ()), hung, limit_s, over=over
+            row,
+            last_report.report_age_s,
+            own_phase,
+            last_report.collective_positions.get(row.rank, ()),
+            hung,
+            limit_s,
+            over=over,
         )
-        view["time"] = time_view(last_report.accounts.get(row.rank))
+        view["time"] = time_view(last_report.time_accounts.get(row.rank))
         ranks.append(view)
 
     return {
         "node": name,
         "state": node_state(member, report),
-        "heard_s": None if report is None else round(report.heard_s, 3),
+        "heard_s": None if report is None else round(report.report_age_s, 3),
         "host": last_report.host,
         "ranks": ranks,
-        "standbys": list(current.standbys),
-        "mirrored": current.mirrored,
-        "held_memory": cast("HeldMemoryStatus", asdict(current.held or HeldMemory())),
+        "standbys": list(current.standby_bytes),
+        "mirrored": current.mirrored_bytes,
+        "held_memory": cast("HeldMemoryStatus", asdict(current.held_memory or HeldMemory())),
         "usage": _usage(current.usage) if current.usage is not None and current.usage.ranks else None,
         "gpu_status": list(current.gpus),
         "hardware_problem": member.hardware_problem if member is not None else "",
@@ -145,12 +151,12 @@ def rank_view(
     If the job is `over`, the rank is not alive, whatever its last row says.
     """
     ended = over or not row.flags & RowFlag.ALIVE
-    has_collectives = RowFlag.RECORDER in row.flags and row.coll_seq > 0
+    has_collectives = RowFlag.RECORDER in row.flags and row.collectives_entered > 0
     # A new collective counts as progress too. The row's ages date from its report, which is itself `heard_s` old.
-    quiet_s = heard_s + (min(row.age_s, row.coll_age_s) if has_collectives else row.age_s)
+    quiet_s = heard_s + (min(row.progress_age_s, row.coll_age_s) if has_collectives else row.progress_age_s)
     waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
 
-    collective = name_collective(row.coll_op, row.coll_seq, standings)
+    collective = name_collective(row.coll_op, row.collectives_entered, standings)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
         # Show no sequence number. A send has none, and the host's is ahead of the one at which its GPU is stuck.
         collective = row.coll_op
@@ -161,7 +167,7 @@ def rank_view(
         "phase": own_phase or row.phase.label,
         "step": row.step,
         "batch": str(row.batch) if row.batch is not None else None,
-        "age_s": round_finite(row.age_s + (0.0 if ended else heard_s)),
+        "age_s": round_finite(row.progress_age_s + (0.0 if ended else heard_s)),
         "state": _rank_state(row, ended=ended),
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
         "hung": row.rank in hung and not ended,
@@ -169,7 +175,7 @@ def rank_view(
         "watched": RowFlag.UNSEEN not in row.flags,
         "can_save": RowFlag.STOPS_AT_STEP in row.flags,
         "in_loader": RowFlag.IN_LOADER in row.flags,
-        "cpu": round_finite(row.cpu, 2),
+        "cpu": round_finite(row.cpu_cores_used, 2),
         "step_s": round_finite(row.step_s, 6),
         "wait_share": None if row.wait_share is None else round(row.wait_share, 3),
     }

@@ -51,7 +51,7 @@ def list_notifications(job: Job, now: float) -> Iterator[Notification]:
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
             timeline.append((attempt.started_at, _restarted(job, previous, attempt)))
-    if job.over and job.ended_at is not None:
+    if job.has_ended and job.ended_at is not None:
         timeline.append((job.ended_at, _end(job, job.ended_at)))
 
     yield from (message for _, message in sorted(timeline, key=lambda entry: entry[0]))

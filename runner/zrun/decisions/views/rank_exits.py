@@ -71,7 +71,7 @@ def _reason(failure: Failure) -> str:
 
 def _nodes_by_rank(attempt: AttemptRecord) -> dict[int, str]:
     """Map ranks to nodes; empty until every node has reported its rank count."""
-    if attempt.world is None:
+    if attempt.world_size is None:
         return {}
     assignments = sorted(attempt.assignments, key=lambda assignment: assignment.node_rank)
     nodes = [assignment.node for assignment in assignments for _ in range(attempt.ranks.get(assignment.node, 0))]

@@ -103,7 +103,7 @@ def ranks_view(
     waits = np.zeros(size, "u1")
     reported_cells = _cells(rows, over=over)
     # A block has the rows of one node. Repeat each node's flag for all of its rows.
-    silent = np.repeat([block.silent for block in blocks], [block.count for block in blocks])[is_plausible]
+    silent = np.repeat([block.is_unreachable for block in blocks], [block.count for block in blocks])[is_plausible]
     reported_cells[silent.astype(bool) & (reported_cells < Cell.FAILED)] = Cell.SILENT
     cells[rows["rank"]] = reported_cells
     # The 16-bit wait share is scaled to the bytes 1 to 255.

@@ -40,14 +40,14 @@ _DONE: Final = int(Phase.DONE)
 
 @dataclass(frozen=True, slots=True)
 class NodeRows:
-    """One node's packed rows. `silent` means unreachable; `planned` is the expected rank count."""
+    """One node's packed rows. `is_unreachable` means unreachable; `expected_rank_count` is the expected rank count."""
 
     node: str
     rows: bytes
-    heard_s: float = 0.0
+    report_age_s: float = 0.0
     """The age of the node's report."""
-    silent: bool = False
-    planned: int = 0
+    is_unreachable: bool = False
+    expected_rank_count: int = 0
 
     @property
     def count(self) -> int:
@@ -61,7 +61,7 @@ class Pace:
     ranks: int = 0
 
     step: int = 0
-    completed: int = 0
+    completed_step: int = 0
     step_s: float = 0.0
 
 
@@ -77,7 +77,7 @@ def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
             reported_first = int.from_bytes(block.rows[:4], "little")  # a row begins with its rank
             if reported_first < LARGEST_WORLD:
                 first = reported_first
-        count = block.count or block.planned
+        count = block.count or block.expected_rank_count
         ranges.append((first, count))
         first += count
     return ranges
@@ -101,7 +101,7 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
 
     reached = min(step for step, _, _, _ in rows)
     slowest_s = max(_finite(step_s for _, step_s, _, _ in rows))
-    return Pace(ranks=len(rows), step=reached, completed=max(0, min(completed_steps)), step_s=slowest_s)
+    return Pace(ranks=len(rows), step=reached, completed_step=max(0, min(completed_steps)), step_s=slowest_s)
 
 
 def motion(blocks: Sequence[NodeRows]) -> Motion | None:
@@ -128,7 +128,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
             # A collective also counts as progress, if collectives are recorded and the rank has had one.
             if flags & _RECORDER and collective_count and collective_age_s < progress_age_s:
                 quiet_s = collective_age_s
-            quiet_times.append(quiet_s + block.heard_s)  # the row's ages are as of its report
+            quiet_times.append(quiet_s + block.report_age_s)  # the row's ages are as of its report
 
             is_computing = cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE  # NCCL spins while it waits
             if flags & _BUSY or is_computing:
@@ -136,7 +136,9 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
 
     if not steps:
         return None
-    return Motion(step=max(steps), step_s=max(_finite(step_times)), quiet_s=min(_finite(quiet_times)), idle=idle)
+    return Motion(
+        step=max(steps), step_s=max(_finite(step_times)), since_progress_s=min(_finite(quiet_times)), idle=idle
+    )
 
 
 def join_rows(blocks: Sequence[NodeRows]) -> bytes:

@@ -50,8 +50,8 @@ def resume_point_view(
     if job.state is JobState.SUCCEEDED:
         return None
 
-    current = job.current
-    is_live = snapshot_step is not None and not job.over
+    current = job.latest_attempt
+    is_live = snapshot_step is not None and not job.has_ended
     has_begun = current is not None and (current.has_trained or bool(current.first_step))
     is_training = job.state in _IN_ATTEMPT and has_begun
     if is_live and not is_training:
@@ -123,7 +123,7 @@ def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None
 
 def _has_several_hosts(job: Job) -> bool:
     """Return whether the attempt spans several machines. Nodes may share one, and an unknown host counts as another."""
-    assignments = job.current.assignments if job.current is not None else ()
+    assignments = job.latest_attempt.assignments if job.latest_attempt is not None else ()
     return any(not other.host or other.host != assignments[0].host for other in assignments[1:])
 
 

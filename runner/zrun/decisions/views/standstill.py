@@ -31,7 +31,7 @@ class Motion:
     """The highest step of any rank. Under torch's Join, the job trains on while some ranks take no steps."""
     step_s: float
     """The slowest rank's last step; 0 if there is none."""
-    quiet_s: float
+    since_progress_s: float
     """The time since any rank began a step or a phase, read a batch or completed a collective."""
     idle: bool
     """No rank computes, uses files or prints."""
@@ -98,13 +98,13 @@ class StandstillWatch:
         has_new_step = (job.attempt, motion.step) != self._position
         if has_new_step:
             self._position = (job.attempt, motion.step)
-            self._stepped_at = now - motion.quiet_s
+            self._stepped_at = now - motion.since_progress_s
 
         limit_s = _limit_s(motion, steps_per_s)
         no_progress_since = None
-        if motion.quiet_s >= limit_s:  # the date must not move with the delays of later reports
+        if motion.since_progress_s >= limit_s:  # the date must not move with the delays of later reports
             known_since = None if has_new_step else previous.no_progress_since
-            no_progress_since = known_since or now - motion.quiet_s
+            no_progress_since = known_since or now - motion.since_progress_s
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
 
         spans = dict(previous.spans)

@@ -96,7 +96,7 @@ def job_view(
         "steps_per_s": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         # Without a Session, the patience shown is that for a stall in the script's own code.
-        "patience_s": patience_s(job, own_code=any(not node.session for node in nodes.values())),
+        "patience_s": patience_s(job, own_code=any(not node.uses_session for node in nodes.values())),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
         "now_s": round(now, 3),
@@ -118,7 +118,7 @@ def verdict_view(
     Pass `nodes` only for a finished job, since a running job's rows change constantly.
     """
     # The reports' ages are left out, or the file would change as time passes.
-    reports = {name: replace(node, heard_s=0.0) for name, node in (nodes or {}).items()}
+    reports = {name: replace(node, report_age_s=0.0) for name, node in (nodes or {}).items()}
     view = _shared_keys(
         job,
         now=None,
@@ -142,7 +142,7 @@ def _shared_keys(
 ) -> JobVerdict:
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
-    accounts = {rank: account for node in nodes.values() for rank, account in node.accounts.items()}
+    accounts = {rank: account for node in nodes.values() for rank, account in node.time_accounts.items()}
     live_rows = [] if now is None else rows
     until = job.ended_at if now is None else now
 
@@ -204,7 +204,7 @@ def job_summary(job: Job, nodes: Nodes, *, submitted_unix: float | None = None) 
 
 def overdue_view(job: Job, now: float, standstill: Standstill) -> Overdue:
     """Return for how long a step, and any progress, have been missing. A job that is over waits for neither."""
-    shown = ADVANCING if job.over else standstill
+    shown = ADVANCING if job.has_ended else standstill
     return {
         "no_step_s": seconds_since(shown.no_step_since, now),
         "no_progress_s": seconds_since(shown.no_progress_since, now),
@@ -250,7 +250,7 @@ def _rows(nodes: Nodes) -> list[RankRow]:
 
 def reached_step(job: Job, reported: int) -> int:
     """Return the step that every rank has `reported`, falling back to the journaled step."""
-    if reported or (current := job.current) is None:
+    if reported or (current := job.latest_attempt) is None:
         return reported
     return max(current.completed, current.resumed_step or 0) or job.best_step
 
@@ -281,17 +281,17 @@ def _attempts(
 
 def _node_snapshots(job: Job, nodes: Nodes) -> list[tuple[int, int] | None]:
     """Return the (step, bytes) of the newest snapshot on each node of the latest attempt, or None where it has none."""
-    members = job.current.nodes if job.current is not None else ()
-    return [nodes[name].memory if name in nodes else None for name in members]
+    members = job.latest_attempt.nodes if job.latest_attempt is not None else ()
+    return [nodes[name].newest_snapshot if name in nodes else None for name in members]
 
 
 def _missing_mirrors(job: Job, nodes: Nodes) -> list[str]:
     """Return each node's reason for having no copy of its neighbour's snapshot, or "" if it has one."""
-    members = job.current.nodes if job.current is not None else ()
+    members = job.latest_attempt.nodes if job.latest_attempt is not None else ()
     return [nodes[name].missing_mirror for name in members if name in nodes]
 
 
 def _mirrored_step(job: Job, nodes: Nodes) -> int:
     """Return the newest step of which every node holds its neighbour's snapshot, or 0."""
-    members = job.current.nodes if job.current is not None else ()
+    members = job.latest_attempt.nodes if job.latest_attempt is not None else ()
     return min((nodes[name].mirrored_step if name in nodes else 0 for name in members), default=0)

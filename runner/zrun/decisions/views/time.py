@@ -11,8 +11,8 @@ def time_view(account: Account | None) -> TimeStatus | None:
     share = {name: round(min(1.0, seconds / account.total_s), 4) for name, seconds in account.seconds().items()}
     return {
         "seconds": round(account.total_s, 3),
-        "data": share["data"] if account.sees & SEES_READS else None,
-        "ranks": share["ranks"] if account.sees & SEES_WAITS else None,
+        "data": share["data"] if account.measured_wait_flags & SEES_READS else None,
+        "ranks": share["ranks"] if account.measured_wait_flags & SEES_WAITS else None,
         "eval": share["eval"],
         "save": share["save"],
         "zrun": share["zrun"],

@@ -57,20 +57,20 @@ class Cursor:
 class StreamCursor:
     """Divides a stream into global batches. An epoch's length is known only once it ends.
 
-    `ended` has [global batches, samples] for each finished epoch.
+    `finished_epoch_sizes` has [global batches, samples] for each finished epoch.
     """
 
     global_batch: int
-    ended: Sequence[Sequence[int]] = ()
+    finished_epoch_sizes: Sequence[Sequence[int]] = ()
 
     def span(self, ordinal: int) -> Span:
         """Return the positions of a batch. In the current epoch, the batch is assumed to be full."""
         if ordinal < 1:
             raise ValueError(f"ordinals count from 1, not {ordinal}")
         before = 0
-        for epoch, (batches, samples) in enumerate(self.ended):
+        for epoch, (batches, samples) in enumerate(self.finished_epoch_sizes):
             if ordinal <= before + batches:
                 start = (ordinal - before - 1) * self.global_batch
                 return Span(epoch, start, max(0, min(self.global_batch, samples - start)))
             before += batches
-        return Span(len(self.ended), (ordinal - before - 1) * self.global_batch, self.global_batch)
+        return Span(len(self.finished_epoch_sizes), (ordinal - before - 1) * self.global_batch, self.global_batch)

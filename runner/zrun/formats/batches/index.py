@@ -77,9 +77,9 @@ class BatchIndex:
         span = self.span(ordinal)
         if self.facts.kind == "stream":
             span = Span(span.epoch, span.start, self.facts.global_batch)
-        return self.named(span.epoch, ordinal, self.indices_in(span))
+        return self.make_batch_id(span.epoch, ordinal, self.indices_in(span))
 
-    def named(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
+    def make_batch_id(self, epoch: int, ordinal: int, indices: Iterable[int]) -> BatchId:
         """Return the id of a batch whose epoch and samples are known already."""
         return BatchId(epoch, ordinal, batch_digest(self.facts.fingerprint, self.facts.seed, indices))
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zrun.core.batches.bad_samples import batches_among
-from zrun.core.batches.batch_id import BatchId, names_content
+from zrun.core.batches.batch_id import BatchId, is_content_id
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host.private_files import read_plain
 from zrun.core.run_dir import RunFolder
@@ -39,7 +39,7 @@ def look_up(
         facts = None
 
     # An id of the form `b-...` has no ordinal to compute from, so only the records can answer.
-    if facts is None or names_content(batch or ""):
+    if facts is None or is_content_id(batch or ""):
         return _describe_recorded(run, skip, step, batch)
     if step is None and batch is None:
         step = latest
@@ -134,7 +134,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
     newest = versions[0]
     # A step has batches on several ranks. The first one stands for all of them in the summary.
     first_batch = newest["ranks"][0]["batch"]
-    parsed_id = None if names_content(first_batch) else _parse_id(first_batch)
+    parsed_id = None if is_content_id(first_batch) else _parse_id(first_batch)
     if not step:
         # An id was asked for, so give the last step that has trained on it.
         step = max((used_step for attempt, used_step in uses if attempt == newest["attempt"]), default=None)
@@ -159,8 +159,8 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
 
 
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
-    """Read `data.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
-    candidates = [_parse_facts(_read_json(run.data)), _parse_facts(_read_from_checkpoint(checkpoints))]
+    """Read `data_order_file.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
+    candidates = [_parse_facts(_read_json(run.data_order_file)), _parse_facts(_read_from_checkpoint(checkpoints))]
     known_facts = [facts for facts in candidates if facts is not None]
     if not known_facts:
         raise NotFoundError(

@@ -157,7 +157,7 @@ class RankRecord:
         """For each batch's id, a dict with one key: `parts`, `samples` or `stream`."""
         self.steps: dict[int, list[str]] = {}
         """The ids of each step's batches. In the module's example, this is {7: ["AB"]}, because A is part of AB."""
-        self.passes: dict[int, list[int]] = {}
+        self.loader_pass_by_step: dict[int, list[int]] = {}
         """The `pass` of each step: [number of the pass, length of the dataset, world size], or [] if unknown."""
         for path in segments:
             with suppress(OSError):  # deleted in the meantime
@@ -172,7 +172,7 @@ class RankRecord:
     def _add(self, line: dict[str, Any]) -> None:
         if "was" in line:
             self.steps[int(line["step"])] = self.steps.pop(line["was"])
-            self.passes[line["step"]] = self.passes.pop(line["was"])
+            self.loader_pass_by_step[line["step"]] = self.loader_pass_by_step.pop(line["was"])
             return
 
         batch = str(line["batch"])
@@ -191,7 +191,7 @@ class RankRecord:
             if parts and step_batches[-1:] == parts[:1]:
                 step_batches.pop()
             step_batches.append(batch)
-            self.passes[step] = line.get("pass", [])
+            self.loader_pass_by_step[step] = line.get("pass", [])
 
     def used_in(self, step: int) -> list[str]:
         """Return a step's samples as text, because they need not be hashable."""

@@ -107,7 +107,7 @@ class Catalog:
             self._overlaps[key] = [run.piece(index) for run in runs for index in run.overlapping(offsets, shape)]
         return self._overlaps[key]
 
-    def own(self, name: str, rank: int) -> list[Piece]:
+    def own_copy_pieces(self, name: str, rank: int) -> list[Piece]:
         """The pieces of a rank's own copy of a tensor. There are none if it shares the common copy."""
         runs = [run for listing in self.per_rank.get(name, ()) for run in self.layouts[listing.layout]]
         return [run.piece(index) for run in runs for index in run.of_rank(rank)]

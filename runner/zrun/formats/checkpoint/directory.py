@@ -44,7 +44,7 @@ def parse_step(name: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def parse_prefix(name: str) -> tuple[int, int] | None:
+def parse_in_place_name(name: str) -> tuple[int, int] | None:
     """Parse the name of a checkpoint that is written in place into (step, attempt), or return None."""
     match = _IN_PLACE_FOLDER.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
@@ -59,7 +59,7 @@ def has_manifest(folder: StoragePath) -> bool:
 # If attempt 2 resumes from step 500, a checkpoint of step 600 by attempt 1 is overtaken, and no longer valid.
 
 
-def claims(directory: StoragePath) -> dict[int, int | None]:
+def claimed_resume_steps(directory: StoragePath) -> dict[int, int | None]:
     """Return the step that each attempt resumed from, or None where its claim is empty or truncated.
 
     Raises OSError, because a failed read must not change which checkpoints are valid.
@@ -152,9 +152,9 @@ class CheckpointInfo:
     state: str
     reason: str = ""
     manifest: Manifest | None = None
-    trouble: OSError | None = None
+    read_error: OSError | None = None
     """A possibly transient read error. If set, `state` is corrupt."""
-    missing: bool = False
+    has_missing_file: bool = False
     """A file was not found, which may be a stale answer of a network file system."""
 
 
@@ -168,7 +168,7 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
     if not folders:
         return []
 
-    resume_steps = claims(directory)
+    resume_steps = claimed_resume_steps(directory)
     marks = _damage_markers(directory)
     checkpoints = [
         _inspect(directory / name, step, resume_steps, marks, tensors=tensors)
@@ -192,19 +192,21 @@ def _inspect(
         manifest = read_outline(folder, tensors=tensors)
         sizes = get_storage(folder).files(folder)
     except FileNotFoundError:
-        return CheckpointInfo(folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), missing=True)
+        return CheckpointInfo(
+            folder, step, "partial", "; ".join(["no manifest", *_empty_files(folder)]), has_missing_file=True
+        )
     except StoreError:
         # A failure of the object store says nothing about the checkpoint. The clauses below would call it corrupt.
         raise
     except (CheckpointError, UnicodeDecodeError, NotADirectoryError, IsADirectoryError) as error:
         return CheckpointInfo(folder, step, "corrupt", str(error))
     except OSError as error:
-        return CheckpointInfo(folder, step, "corrupt", str(error), trouble=error)
+        return CheckpointInfo(folder, step, "corrupt", str(error), read_error=error)
 
     for shard in manifest.files:
         size = sizes.get(shard.path)
         if size is None:
-            return CheckpointInfo(folder, step, "corrupt", f"{shard.path} is missing", manifest, missing=True)
+            return CheckpointInfo(folder, step, "corrupt", f"{shard.path} is missing", manifest, has_missing_file=True)
         if size != shard.bytes:
             return CheckpointInfo(
                 folder, step, "corrupt", f"{shard.path} has {size} bytes, not {shard.bytes}", manifest
@@ -230,7 +232,11 @@ def _empty_files(folder: StoragePath) -> list[str]:
 
 def _is_unfinished(checkpoint: CheckpointInfo) -> bool:
     """Whether the folder is a save that is written in place, and whose manifest is still missing or empty."""
-    if checkpoint.manifest is not None or checkpoint.trouble is not None or not parse_prefix(checkpoint.path.name):
+    if (
+        checkpoint.manifest is not None
+        or checkpoint.read_error is not None
+        or not parse_in_place_name(checkpoint.path.name)
+    ):
         return False
     return checkpoint.state == "partial" or not has_manifest(checkpoint.path)
 
@@ -256,7 +262,7 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     steps = []
     for checkpoint in checkpoints:
         is_of_job = checkpoint.manifest is not None and job in (None, checkpoint.manifest.job)
-        if checkpoint.trouble or (checkpoint.state == "complete" and is_of_job):
+        if checkpoint.read_error or (checkpoint.state == "complete" and is_of_job):
             steps.append(checkpoint.step)
     return max(steps, default=None)
 

@@ -32,7 +32,7 @@ from zrun.core.storage import moves
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint.directory import claims, folder_name, newest_complete, overtaken_by
+from zrun.formats.checkpoint.directory import claimed_resume_steps, folder_name, newest_complete, overtaken_by
 from zrun.formats.checkpoint.manifest import MANIFEST, OMITTING_FORMAT, Manifest, Omitted, ShardFile, read_outline
 
 FORMAT: Final = 1
@@ -268,7 +268,7 @@ def find_finished(directory: StoragePath, job: str | None = None) -> list[tuple[
         return []
 
     saved_step = newest_complete(directory, job) or 0
-    resume_steps = claims(directory)
+    resume_steps = claimed_resume_steps(directory)
     finished = []
     for match in matches:
         step = int(match[1])

@@ -166,14 +166,14 @@ def _stored_elements(manifest: Manifest, name: str) -> int:
     """Count the elements that the checkpoint stores of a tensor.
 
     A manifest either lists the chunks, or has a catalog that describes them by rule (catalog.py). There, a tensor is
-    `shared` by all ranks, or is one rank's `own` and named like `running_mean#rank-3`. The catalog describes a shared
+    `shared` by all ranks, or is one rank's `own_copy_pieces` and named like `running_mean#rank-3`. The catalog describes a shared
     tensor as several series, each of `length` shards with one shape.
     """
     if (catalog := manifest.catalog) is None:
         return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
     if name in catalog.shared:
         return sum(series.length * math.prod(series.shape) for series in catalog.layouts[catalog.shared[name].layout])
-    return sum(math.prod(piece.shape) for piece in catalog.own(*split_rank(name)))
+    return sum(math.prod(piece.shape) for piece in catalog.own_copy_pieces(*split_rank(name)))
 
 
 def _bytes(tensor: TensorEntry) -> int:

@@ -45,7 +45,7 @@ def find_unused(directory: StoragePath) -> Path | None:
 
     # Keep the store if anything refers to it, or if a checkpoint is unreadable and so might.
     state = SavedState(
-        is_readable=all(checkpoint.trouble is None for checkpoint in checkpoints),
+        is_readable=all(checkpoint.read_error is None for checkpoint in checkpoints),
         is_referred_to=is_needed_by_draft or any(manifest.omitted is not None for manifest in manifests),
     )
     if find_reason_to_keep(state, Occasion.SHARED_PART):

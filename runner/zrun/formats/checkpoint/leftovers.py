@@ -13,7 +13,7 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
-from zrun.formats.checkpoint.directory import CONTROL, claims, has_manifest, parse_prefix
+from zrun.formats.checkpoint.directory import CONTROL, claimed_resume_steps, has_manifest, parse_in_place_name
 
 UNFINISHED: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?\.tmp")
 """The name of a checkpoint that is being written, or whose writer died. The groups are its step and attempt."""
@@ -36,8 +36,8 @@ def list_unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]
     saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        # `parse_prefix` gives (500, 2) for `step-000500.attempt-2`, and None unless the save is written in place.
-        if in_place_save := parse_prefix(name):
+        # `parse_in_place_name` gives (500, 2) for `step-000500.attempt-2`, and None unless the save is written in place.
+        if in_place_save := parse_in_place_name(name):
             if not has_manifest(entry):
                 saves.append((entry, *in_place_save))
         elif match := UNFINISHED.fullmatch(name):
@@ -48,7 +48,7 @@ def list_unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]
 def list_leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     """List the leftovers. A save in progress is included, and differs only by its age."""
     # Each attempt leaves a *claim* in the directory. They are keyed by the attempt's number.
-    newest_attempt = max(claims(directory), default=0)
+    newest_attempt = max(claimed_resume_steps(directory), default=0)
     remains: list[Leftover] = []
     for entry, _, attempt in list_unfinished(directory):
         attempt_state = "is over" if attempt < newest_attempt else "may be writing it"
@@ -66,7 +66,7 @@ def list_leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
 
 
 def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:
-    size, changed_at = get_storage(entry).contents(entry)
+    size, changed_at = get_storage(entry).total_size_and_mtime(entry)
     if added := find_added(entry):
         description = f"{description}, but {describe_added(added)}"
     return Leftover(entry, description, size, max(0.0, now_unix - changed_at))

@@ -21,7 +21,14 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
-from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, claims, newest_resume_step, parse_prefix, scan
+from zrun.formats.checkpoint.directory import (
+    CONTROL,
+    CheckpointInfo,
+    claimed_resume_steps,
+    newest_resume_step,
+    parse_in_place_name,
+    scan,
+)
 from zrun.formats.checkpoint.leftovers import Leftover
 from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionDecision, RetentionPolicy
@@ -37,7 +44,7 @@ def plan_pruning(
     With `damaged_too`, partial and corrupt checkpoints may go as well. They are otherwise kept for inspection.
     """
     # Each attempt leaves a *claim*, a file with the step that it has resumed from.
-    resume_step = newest_resume_step(claims(directory))
+    resume_step = newest_resume_step(claimed_resume_steps(directory))
     store = get_storage(directory)
     protected = ProtectedSteps(
         pinned=pins.pinned(directory, checkpoints),
@@ -60,9 +67,11 @@ def _describe_added_files(checkpoint: CheckpointInfo) -> str:
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
     """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
-    # A decision's `found` is the checkpoint that it is about.
-    expired = sorted((decision for decision in decided if not decision.keep), key=lambda decision: decision.found.step)
-    return [decision for decision in expired if remove(directory, decision.found.path)]
+    # A decision's `checkpoint_info` is the checkpoint that it is about.
+    expired = sorted(
+        (decision for decision in decided if not decision.keep), key=lambda decision: decision.checkpoint_info.step
+    )
+    return [decision for decision in expired if remove(directory, decision.checkpoint_info.path)]
 
 
 def remove_steps(directory: StoragePath, steps: Collection[int]) -> None:
@@ -98,7 +107,7 @@ def select_deletable(
     for checkpoint in proposed:
         state = SavedState(
             checkpoint.step,
-            is_readable=checkpoint.trouble is None,
+            is_readable=checkpoint.read_error is None,
             is_being_read=get_storage(directory).being_read(checkpoint.path),
             is_pinned=checkpoint.step in pinned,
             is_requested=checkpoint.step in requested,
@@ -140,7 +149,7 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
     return True
 
 
-def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
+def discard_save(directory: StoragePath, entry: StoragePath, warn: Callable[[str], object] = lambda _: None) -> bool:
     """Get rid of an unfinished save, or of one whose step was saved again. Raises OSError.
 
     Unlike `remove`, this moves the entry away even if it is being read, because a new save may need its name. Its files
@@ -153,7 +162,7 @@ def drop(directory: StoragePath, entry: StoragePath, warn: Callable[[str], objec
     reason_to_keep = find_reason_to_keep(state, Occasion.REWRITTEN)
 
     # On storage without renames, each save has a unique name such as `step-000500.attempt-2`, which need not be freed.
-    has_unique_name = parse_prefix(entry.name) is not None
+    has_unique_name = parse_in_place_name(entry.name) is not None
     if not has_unique_name and isinstance(directory, Path) and isinstance(entry, Path):
         if not reason_to_keep:
             _discard(directory, entry)
@@ -176,7 +185,7 @@ def _discard(directory: Path, entry: Path) -> None:
         _delete_trashed(trash_path)
 
 
-def clear(directory: StoragePath, leftover: Leftover) -> bool:
+def delete_leftover(directory: StoragePath, leftover: Leftover) -> bool:
     """Delete a leftover. Return False in the same cases as `remove`. Raises OSError."""
     if isinstance(leftover.path, Path) and leftover.path.parent == directory / CONTROL / "trash":
         return _delete_trashed(leftover.path)

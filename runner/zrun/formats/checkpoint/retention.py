@@ -49,7 +49,7 @@ class ProtectedSteps:
 class RetentionDecision:
     """Whether to keep a checkpoint, and why."""
 
-    found: CheckpointInfo
+    checkpoint_info: CheckpointInfo
     """The checkpoint in question."""
     keep: bool
     reason: str
@@ -96,8 +96,8 @@ def apply_policy(
 
         state = SavedState(
             checkpoint.step,
-            # `trouble` is a read error that may pass, so the checkpoint may well be intact.
-            is_readable=checkpoint.trouble is None,
+            # `read_error` is a read error that may pass, so the checkpoint may well be intact.
+            is_readable=checkpoint.read_error is None,
             is_being_read=checkpoint.step in needed.being_read,
             is_pinned=checkpoint.step in needed.pinned,
             # Looking for added files costs I/O, which is needless for a checkpoint that stays anyway.

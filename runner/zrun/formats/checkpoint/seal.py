@@ -60,7 +60,7 @@ def seal_path(checkpoint: Path) -> Path:
     return checkpoint.with_name(f".{checkpoint.name}{_SIDECAR_SUFFIX}")
 
 
-def close(
+def seal_checkpoint(
     checkpoint: Path, *, job: str, attempt: int, step: int, world_size: int, facts: dict[str, Any] | None = None
 ) -> Seal:
     """Seal a finished checkpoint: make every file durable, digest it, and then write the seal. Raises OSError."""

@@ -39,14 +39,14 @@ class Filter:
     node: str | None = None
     level: str | None = None
     """The minimum level."""
-    oldest: str = ""
+    earliest_timestamp: str = ""
     """The earliest time to show, as RFC 3339 in UTC. A line's `ts` has the same form, so they compare as text."""
     grep: Expression | None = None
     stream: str | None = None
     longest_match: int | None = None
     """`grep` searches only this many characters of each line, or all of them with None."""
 
-    def takes(self, line: Line) -> bool:
+    def accepts_line(self, line: Line) -> bool:
         """Whether the line passes. `ranks` is not tested here, because it selects whole files."""
         if self.node is not None and line.get("node") != self.node:
             return False
@@ -54,7 +54,7 @@ class Filter:
             return False
         if self.level is not None and logs_files.severity(line) < LEVELS[self.level]:
             return False
-        if self.oldest and str(line.get("ts") or self.oldest) < self.oldest:
+        if self.earliest_timestamp and str(line.get("ts") or self.earliest_timestamp) < self.earliest_timestamp:
             return False
         return self._matches(line)
 
@@ -67,7 +67,7 @@ class Filter:
     def wants_rank(self, rank: int) -> bool:
         return self.ranks is None or rank in self.ranks
 
-    def of(self, ranks: list[int]) -> list[int]:
+    def select_ranks(self, ranks: list[int]) -> list[int]:
         """Return those of `ranks` whose logs are wanted."""
         return [rank for rank in ranks if self.wants_rank(rank)]
 
@@ -94,12 +94,12 @@ def last_lines(
             logs_files.tail(
                 folder.rank_log(attempt, rank),
                 remaining,
-                wanted.takes,
-                oldest=wanted.oldest,
+                wanted.accepts_line,
+                oldest=wanted.earliest_timestamp,
                 most=most,
                 end=follower.begins_at(attempt, rank) if follower is not None else None,
             )
-            for rank in wanted.of(logs_files.ranks(folder, attempt))
+            for rank in wanted.select_ranks(logs_files.ranks(folder, attempt))
         ]
         merged = merge_by_time(tails)
         if remaining is not None:
@@ -117,7 +117,7 @@ def first_error(
     returned instead, which end with zrun's account of its exit.
     """
     for attempt in attempts:
-        ranks = wanted.of(logs_files.ranks(folder, attempt))
+        ranks = wanted.select_ranks(logs_files.ranks(folder, attempt))
         cause_ranks = [rank for rank in ranks if (attempt, rank) in named]
         log_of = partial(folder.rank_log, attempt)
 
@@ -126,7 +126,7 @@ def first_error(
             # Search again without the filter, to tell a rank without errors from one whose errors are filtered out.
             has_any_error = bool(_from_earliest_error(map(log_of, cause_ranks), 1, Filter()))
             if not has_any_error:
-                lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _LINES_BEFORE_EXIT), wanted.takes)
+                lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _LINES_BEFORE_EXIT), wanted.accepts_line)
         if not lines:
             lines = _from_earliest_error(map(log_of, ranks), count, wanted)
         if lines:
@@ -136,9 +136,9 @@ def first_error(
 
 def _from_earliest_error(logs: Iterable[Path], count: int, wanted: Filter) -> list[Line]:
     """Return the lines from the first error on, of the one log in which that error is the earliest."""
-    excerpts = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.takes))]
+    excerpts = [lines for log in logs if (lines := logs_files.from_first_error(log, count, wanted.accepts_line))]
     earliest = min(excerpts, key=lambda lines: _timestamp(lines[0])) if excerpts else []
-    return [line for line in earliest if wanted.takes(line)]
+    return [line for line in earliest if wanted.accepts_line(line)]
 
 
 def merge_by_time(parts: Iterable[list[Line]]) -> list[Line]:
@@ -152,7 +152,7 @@ def _timestamp(line: Line) -> str:
 class Follower:
     """Follows all logs of a run, including new ranks and attempts. An attempt's lines precede the next one's.
 
-    It keeps a FileFollower for each attempt and rank, and each call of `new` adds those of the logs that have appeared.
+    It keeps a FileFollower for each attempt and rank, and each call of `read_new_lines` adds those of the logs that have appeared.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class Follower:
         for attempt in attempts:
             self._files[attempt] = {
                 rank: FileFollower(folder.rank_log(attempt, rank), at_end=True)
-                for rank in wanted.of(logs_files.ranks(folder, attempt))
+                for rank in wanted.select_ranks(logs_files.ranks(folder, attempt))
             }
 
     def begins_at(self, attempt: int, rank: int) -> int:
@@ -180,7 +180,7 @@ class Follower:
         follower = self._files.get(attempt, {}).get(rank)
         return follower.end if follower is not None else 0
 
-    def new(self) -> list[Line]:
+    def read_new_lines(self) -> list[Line]:
         """Return the new lines in time order."""
         newest = max(self._files, default=0)
         lines: list[Line] = []
@@ -189,12 +189,12 @@ class Follower:
                 continue
 
             files = self._files.setdefault(attempt, {})
-            for rank in self._wanted.of(logs_files.ranks(self._folder, attempt)):
+            for rank in self._wanted.select_ranks(logs_files.ranks(self._folder, attempt)):
                 files.setdefault(rank, FileFollower(self._folder.rank_log(attempt, rank)))
             # The files share the budget of one read.
             bytes_per_file = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
             lines += merge_by_time(
-                [list(filter(self._wanted.takes, follower.read(bytes_per_file))) for follower in files.values()]
+                [list(filter(self._wanted.accepts_line, follower.read(bytes_per_file))) for follower in files.values()]
             )
         return lines
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
-from zrun.core.strings.text import encodable, limit_integers, shorten_strings
+from zrun.core.strings.text import escape_surrogates, limit_integers, shorten_strings
 
 Value = float | int | bool | str | None
 LONGEST_TEXT: Final = 4000
@@ -66,8 +66,8 @@ def to_value(value: Any) -> Value:
         # An integer beyond 64 bits, such as a count of FLOPs, becomes a float.
         converted = limit_integers(value)
     else:
-        # `encodable` escapes the characters that UTF-8 cannot store.
-        converted = encodable(shorten_strings(str(value), LONGEST_TEXT))
+        # `escape_surrogates` escapes the characters that UTF-8 cannot store.
+        converted = escape_surrogates(shorten_strings(str(value), LONGEST_TEXT))
     return converted
 
 

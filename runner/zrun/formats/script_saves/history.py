@@ -49,7 +49,7 @@ Files = dict[Path, SavedFile]
 """Saved files by their resolved paths, in the order in which they got those paths."""
 
 
-def replay(entries: Sequence[Entry]) -> Files:
+def existing_saved_files(entries: Sequence[Entry]) -> Files:
     """Return the saved files that exist after all these entries.
 
     A new file from before the first step belongs to the set-up and is left out, unless the job has no visible steps.

@@ -85,9 +85,9 @@ class Ledger:
                     continue  # truncated by a crash or a full disk
         return sorted(entries, key=lambda entry: entry["attempt"])
 
-    def earlier(self) -> list[Entry]:
+    def read_earlier_attempts(self) -> list[Entry]:
         """Return the entries of earlier attempts, which a resume depends on. Raises UnreadableError."""
         if self.attempt <= 1:
             return []
-        entries = reads.insist("zrun's record of the job's saves", self.read)
+        entries = reads.read_or_fail_attempt("zrun's record of the job's saves", self.read)
         return [entry for entry in entries if entry["attempt"] < self.attempt]

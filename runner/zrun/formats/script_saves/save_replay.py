@@ -39,7 +39,7 @@ class _Replay:
     Each saved file has an *owner*, the save that wrote it last. When the file is overwritten or deleted, it is
     *released*: it leaves its owner's `files`. This is what becomes of the save of step 20:
 
-        entry                         `files`, which it has now   `layout`, which it had when complete   `lost`
+        entry                         `files`, which it has now   `layout`, which it had when complete   `lost_files`
         step 20 writes a.pt, b.pt     a.pt, b.pt                  a.pt, b.pt
         step 20 removes b.pt          a.pt                        a.pt
         step 30 writes a.pt                                       a.pt                                   a.pt
@@ -72,16 +72,16 @@ class _Replay:
             case "stepped":
                 self._loaded.pop(current.attempt, None)
             case "continued" if current in self.saves:
-                self.saves[current].continued.add(entry["rank"])
+                self.saves[current].continued_ranks.add(entry["rank"])
 
     def _add(self, entry: Entry, current: SaveId) -> None:
         """Add a file that was written, or a folder that was made, to the save of the current step."""
         save = self.saves.setdefault(current, Save(current, world_size=self._world_sizes.get(current.attempt)))
-        save.writers.add(entry["rank"])
+        save.writer_ranks.add(entry["rank"])
         path = Path(entry["path"])
         if entry["event"] == "made":
-            save.folders.add(path)
-            save.created.add(path)
+            save.created_folders.add(path)
+            save.created_paths.add(path)
             return
 
         self._release(path, by=save)
@@ -89,11 +89,11 @@ class _Replay:
         save.files[path] = Kind(entry["kind"])
         save.layout.add(path)
         if entry.get("holds") is not None:  # zrun has seen whether it has weights or an optimizer's state
-            save.holds[path] = Holds(entry["holds"])
+            save.contents_by_file[path] = Holds(entry["holds"])
         if save_of(entry) is None:  # it may have been written in the background, with another step's weights
-            save.foreground = False
+            save.is_foreground = False
         if entry.get("new"):
-            save.created.add(path)
+            save.created_paths.add(path)
 
     def _overwrite_in_set_up(self, entry: Entry, current: SaveId) -> None:
         """Release a file that is overwritten before the first step.
@@ -128,13 +128,13 @@ class _Replay:
         self._release(target, by=self.saves.get(current))
         self._owners[target] = self._owners.pop(source)
         owner.files[target] = owner.files.pop(source)
-        if source in owner.holds:
-            owner.holds[target] = owner.holds.pop(source)
+        if source in owner.contents_by_file:
+            owner.contents_by_file[target] = owner.contents_by_file.pop(source)
 
         if owner.id == current:  # the save is still under way, and gives a file its final name
             owner.layout = (owner.layout - {source}) | {target}
             if entry.get("new"):
-                owner.created.add(target)
+                owner.created_paths.add(target)
 
     def _release(self, path: Path, by: Save | None) -> None:
         """Take the file from its owner. `by` is the save that replaces or deletes it, or None outside any save."""
@@ -144,5 +144,5 @@ class _Replay:
         if owner is by:
             owner.layout.discard(path)  # as if the save had never written it
         elif path in owner.state_files:
-            owner.lost.add(path)
+            owner.lost_files.add(path)
         del owner.files[path]

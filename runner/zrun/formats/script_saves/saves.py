@@ -5,7 +5,7 @@ which is *finished* once each writer has completed another step. If the job died
 similar finished ones, to see whether it lacks a file that they all had. This module does no I/O.
 
 For example, the finished saves had `step-N/model.pt` and `step-N/optimizer.pt`, and the job died when `step-30` had
-only `model.pt`. `missing` then returns "optimizer.pt".
+only `model.pt`. `find_missing_file` then returns "optimizer.pt".
 
 save_replay.py builds the saves from the ranks' record of the script's file operations.
 """
@@ -31,38 +31,38 @@ class Save:
     """What the ranks wrote between two steps.
 
     Say that save 20 writes `last.pt` and `step-20.pt`, and save 30 then overwrites `last.pt`. Save 20 now has only
-    `step-20.pt` in `files`, and `last.pt` in `lost`. Both stay in `layout`, which shows what a complete save has.
+    `step-20.pt` in `files`, and `last.pt` in `lost_files`. Both stay in `layout`, which shows what a complete save has.
     """
 
     id: SaveId
     """The attempt, and the step after which the save was written."""
     files: dict[Path, Kind] = field(default_factory=dict)
     """Its files that no later save has replaced or removed."""
-    holds: dict[Path, Holds] = field(default_factory=dict)
+    contents_by_file: dict[Path, Holds] = field(default_factory=dict)
     """Whether each file has weights, an optimizer's state or neither, if zrun has seen its contents."""
     layout: set[Path] = field(default_factory=set)
     """All its files, under the names that they had when it ended."""
-    created: set[Path] = field(default_factory=set)
+    created_paths: set[Path] = field(default_factory=set)
     """The files and directories that did not exist before."""
-    folders: set[Path] = field(default_factory=set)
+    created_folders: set[Path] = field(default_factory=set)
     """The directories that it created."""
-    writers: set[int] = field(default_factory=set)
+    writer_ranks: set[int] = field(default_factory=set)
     """The ranks that have written a file or made a folder."""
-    continued: set[int] = field(default_factory=set)
+    continued_ranks: set[int] = field(default_factory=set)
     """The ranks that went on to complete another step."""
     world_size: int | None = None
-    foreground: bool = True
+    is_foreground: bool = True
     """The training thread has written it or called `dcp.async_save`, so all of it belongs to one step."""
-    lost: set[Path] = field(default_factory=set)
+    lost_files: set[Path] = field(default_factory=set)
     """The state files that a later operation has replaced or removed."""
 
     @property
-    def damaged(self) -> bool:
-        return bool(self.lost)
+    def has_lost_files(self) -> bool:
+        return bool(self.lost_files)
 
     @property
     def finished(self) -> bool:
-        return self.writers <= self.continued
+        return self.writer_ranks <= self.continued_ranks
 
     @property
     def state_files(self) -> list[Path]:
@@ -76,17 +76,17 @@ class Save:
 
         Such a file holds nothing trained, and lies neither beside the weights nor in a folder that the save has made.
         """
-        holds_nothing_trained = path in self.holds and not self.holds[path]
-        if not holds_nothing_trained or any(map(path.is_relative_to, self.folders)):
+        holds_nothing_trained = path in self.contents_by_file and not self.contents_by_file[path]
+        if not holds_nothing_trained or any(map(path.is_relative_to, self.created_folders)):
             return False
-        weight_folders = {file.parent for file, holds in self.holds.items() if holds & Holds.WEIGHTS}
+        weight_folders = {file.parent for file, holds in self.contents_by_file.items() if holds & Holds.WEIGHTS}
         return bool(weight_folders) and path.parent not in weight_folders
 
 
 # Recognizing a save that was cut off
 
 
-def missing(save: Save, saves: Sequence[Save]) -> str | None:
+def find_missing_file(save: Save, saves: Sequence[Save]) -> str | None:
     """Return the name of a file that all similar finished saves had, and that an unfinished save lacks."""
     lacking = _required(save, saves) - _patterns(save.layout)
     return next((Path(file_pattern).name for file_pattern in sorted(lacking)), None)
@@ -103,14 +103,14 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
 
     The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
     """
-    if save.finished or not save.foreground:
+    if save.finished or not save.is_foreground:
         return Counter()
 
     own_patterns = _patterns(save.layout)
-    own_folders = {pattern(folder) for folder in save.folders}
+    own_folders = {pattern(folder) for folder in save.created_folders}
     required: Counter[str] | None = None
     for other in saves:
-        if not (other.finished and other.foreground and other.world_size == save.world_size):
+        if not (other.finished and other.is_foreground and other.world_size == save.world_size):
             continue
         other_patterns = _patterns({path for path in other.layout if not other.is_side_file(path)})
         # Two saves are similar if they have a kind of file or of folder in common.

@@ -7,11 +7,11 @@ folder, its *root*. Here the root is `out/step-20`:
     out/step-20/optimizer.pt
     out/best/model.pt
 
-The root is the smallest folder with weights and an optimizer's state. `narrow` drops the other files only if they are
+The root is the smallest folder with weights and an optimizer's state. `narrow_to_checkpoint` drops the other files only if they are
 clearly a further save, such as a best model or an export.
 
-Of a Save, `files` still exist, `lost` were later replaced or deleted, `layout` are all that it had, and `folders` are
-those that it created. `holds` says whether a file has weights or an optimizer's state.
+Of a Save, `files` still exist, `lost_files` were later replaced or deleted, `layout` are all that it had, and `created_folders` are
+those that it created. `contents_by_file` says whether a file has weights or an optimizer's state.
 """
 
 from collections.abc import Sequence
@@ -22,9 +22,9 @@ from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.saves import OCCASIONAL, Save, pattern
 
 
-def narrow(save: Save, saves: Sequence[Save]) -> Save:
+def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     """Return `save` with only the files of its checkpoint, or unchanged if they may all belong together."""
-    is_in_one_folder = len({path.parent for path in (*save.files, *save.lost)}) < 2
+    is_in_one_folder = len({path.parent for path in (*save.files, *save.lost_files)}) < 2
     if is_in_one_folder:
         return save
 
@@ -47,17 +47,17 @@ def narrow(save: Save, saves: Sequence[Save]) -> Save:
         return save
 
     inside = {path: kind for path, kind in save.files.items() if path.is_relative_to(root)}
-    return replace(save, files=inside, lost={path for path in save.lost if path.is_relative_to(root)})
+    return replace(save, files=inside, lost_files={path for path in save.lost_files if path.is_relative_to(root)})
 
 
 def _has_optimizer(save: Save, path: Path) -> bool:
     """Whether the file holds an optimizer's state. That is assumed for a shard of torch.distributed.checkpoint."""
-    return path.suffix == ".distcp" or Holds.OPTIMIZER in save.holds.get(path, Holds(0))
+    return path.suffix == ".distcp" or Holds.OPTIMIZER in save.contents_by_file.get(path, Holds(0))
 
 
 def _has_weights(save: Save, path: Path) -> bool:
     """Whether the file holds weights. That is assumed for two formats whose tensors zrun does not see."""
-    return path.suffix in {".distcp", ".safetensors"} or Holds.WEIGHTS in save.holds.get(path, Holds(0))
+    return path.suffix in {".distcp", ".safetensors"} or Holds.WEIGHTS in save.contents_by_file.get(path, Holds(0))
 
 
 def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) -> Path:
@@ -74,7 +74,7 @@ def _is_part_of_larger(root: Path, save: Save, saves: Sequence[Save]) -> bool:
     The sign is a folder above `root` that a save has created, and in which no other save has files.
     A `root` that is itself on record as the new folder of a save stands alone.
     """
-    new_folders = {folder for other in saves for folder in other.folders}
+    new_folders = {folder for other in saves for folder in other.created_folders}
     if root in new_folders:
         return False
     parent = next((folder for folder in root.parents if folder in new_folders), None)
@@ -86,14 +86,14 @@ def _is_part_of_larger(root: Path, save: Save, saves: Sequence[Save]) -> bool:
 def _is_rest_dispensable(root: Path, save: Save) -> bool:
     """Whether the files outside `root` are a further save: weights, and at most a copy of the optimizer's state."""
     files = save.state_files
-    outside = [path for path in (*files, *save.lost) if not path.is_relative_to(root)]
+    outside = [path for path in (*files, *save.lost_files) if not path.is_relative_to(root)]
     if not any(_has_weights(save, path) for path in outside):
         return False
 
     originals = {path.name: path for path in files if path.is_relative_to(root)}
     for path in outside:
         # The state of a second optimizer would be needed for a resume. A lost file cannot be shown to be a copy.
-        if _has_optimizer(save, path) and (path in save.lost or not _is_copy(path, originals.get(path.name))):
+        if _has_optimizer(save, path) and (path in save.lost_files or not _is_copy(path, originals.get(path.name))):
             return False
     return True
 

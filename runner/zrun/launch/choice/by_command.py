@@ -48,10 +48,13 @@ def _continue_unasked(request: LaunchRequest, run: PastRun, match: Match) -> Run
     if match.has_twin:
         return _explain_twin(request, run)
 
-    changes = [*(f"{file} was edited" for file in run.edited), *(f"{folder} was deleted" for folder in run.deleted)]
+    changes = [
+        *(f"{file} was edited" for file in run.edited_files),
+        *(f"{folder} was deleted" for folder in run.deleted_output_folders),
+    ]
     if run.refusal or changes:
         return _start_over(run, run.refusal or ", ".join(changes[:MOST_NAMED]))
-    return replace(resume_unfinished(run, " (--fresh starts over)"), unasked=True)
+    return replace(resume_unfinished(run, " (--fresh starts over)"), is_implicit_resume=True)
 
 
 def _unedited_first(matches: Sequence[tuple[PastRun, Match]]) -> list[tuple[PastRun, Match]]:
@@ -66,7 +69,7 @@ def _unedited_first(matches: Sequence[tuple[PastRun, Match]]) -> list[tuple[Past
         return ordered
 
     for position, (run, _) in enumerate(matches):
-        if not run.edited:
+        if not run.edited_files:
             if run.state != JobState.SUCCEEDED:
                 ordered.insert(0, ordered.pop(position))
             break
@@ -84,13 +87,13 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
     3. a run that differs only incidentally, as by today's date, if there is no second such run.
     """
     slurm = request.slurm
-    if slurm is None or not slurm.restarts:
+    if slurm is None or not slurm.requeue_count:
         return None
 
     job_runs = [(run, match) for run, match in earlier if run.slurm and run.slurm.id == slurm.id]
     exact = [(run, match) for run, match in job_runs if not match.distance]
     similar = [(run, match) for run, match in job_runs if match.is_incidental]
-    unedited = [(run, match) for run, match in exact if not run.edited]
+    unedited = [(run, match) for run, match in exact if not run.edited_files]
     candidates = unedited or exact
     if not candidates and len(similar) == 1:
         candidates = similar
@@ -102,7 +105,9 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
             choice = resume_requeued(run, slurm)
             if not match.distance:
                 return choice
-            return replace(choice, message=f"{choice.message} (it was started with {match.describe()})", unasked=True)
+            return replace(
+                choice, message=f"{choice.message} (it was started with {match.describe()})", is_implicit_resume=True
+            )
     return None
 
 

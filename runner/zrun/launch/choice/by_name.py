@@ -33,7 +33,7 @@ def choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice
         return NEW_RUN
 
     # `--once=KEY` marks repetitions of one launch to a cluster, even if the arguments suggest another training.
-    runs_with_once_key = [run for run in runs if request.once and run.once_key == request.once]
+    runs_with_once_key = [run for run in runs if request.once_key and run.once_key == request.once_key]
     if runs_with_once_key and not last_of_training(runs):
         return _choose_on_cluster(request, runs_with_once_key[0])
 
@@ -58,8 +58,8 @@ def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
 
 def _continue_if_unfinished(request: LaunchRequest, newest: PastRun) -> RunChoice:
     """Continue the last run of this training, unless it is still in use or has ended for good."""
-    if newest.standing is not None:  # another Slurm job holds it
-        return follow_or_refuse_held(request, newest, newest.standing)
+    if newest.occupying_slurm_status is not None:  # another Slurm job holds it
+        return follow_or_refuse_held(request, newest, newest.occupying_slurm_status)
 
     job = newest.job
     if newest.state in ENDED_FOR_GOOD:
@@ -92,7 +92,7 @@ def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
     """Start a new run, and name an unfinished one that the user may have meant."""
     run = next((run for run in runs if is_unfinished(run) and not run.is_live), None)
     if run is None:
-        if held := next((run for run in runs if run.standing is not None), None):
+        if held := next((run for run in runs if run.occupying_slurm_status is not None), None):
             why = f"{held.job} is live, but this launch differs from it: {held.differences}"
             return RunChoice(None, f"{why}; starting another run")
         return NEW_RUN
@@ -106,7 +106,7 @@ def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
     address = request.place
     if newest.is_live and not request.attach:
         raise UsageError(f"{job} is live ({newest.state}) at {address}", "stop it, or pass --attach or --fresh")
-    if newest.is_live and request.once and newest.once_key not in ("", request.once):
+    if newest.is_live and request.once_key and newest.once_key not in ("", request.once_key):
         raise UsageError(
             f"{job} is live at {address}, but was launched with another --once key",
             "stop it first, or pass --fresh; following it would ignore this launch's settings",
@@ -114,9 +114,9 @@ def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
 
     if newest.state == JobState.PREEMPTED:
         return RunChoice(newest.folder, f"{job} was preempted; resuming it at {address}")
-    if newest.is_live or (request.once and newest.once_key == request.once):
+    if newest.is_live or (request.once_key and newest.once_key == request.once_key):
         condition = "live" if newest.is_live else newest.state
-        return RunChoice(newest.folder, f"{job} is {condition} at {address}; following it", done=True)
+        return RunChoice(newest.folder, f"{job} is {condition} at {address}; following it", needs_no_start=True)
     resume_command = f"`zrun resume {job} --coordinator {address}`"
     return RunChoice(
         None, f"the last run of {request.name}, {job}, is {newest.state}; {resume_command} would continue it"

@@ -31,7 +31,7 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # Warn if the run continues with other arguments. An exact match needs no warning, because it differs only in what
     # nobody has chosen, such as a port.
     is_recognized = run is not None and run.match is not None and run.match.is_exact
-    if run is None or choice.done or is_recognized or not run.differences:
+    if run is None or choice.needs_no_start or is_recognized or not run.differences:
         return choice
     return replace(choice, warning=describe_changes(run))
 
@@ -44,7 +44,7 @@ def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunCh
     if has_begun:
         return replace(resume_requeued(run, slurm), is_submitted=True)
     # A run without a state is new. Any other may have lost its processes when an earlier Slurm job ended.
-    return RunChoice(run.folder, "", requeued=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
+    return RunChoice(run.folder, "", was_killed_by_slurm=bool(run.state) and run.was_killed_by_slurm, is_submitted=True)
 
 
 def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
@@ -81,8 +81,8 @@ def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> 
 
 def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRun]:
     """Return the runs of this array task, or outside an array those of no task."""
-    task = slurm.task if slurm else ""
-    return [run for run in runs if (run.slurm.task if run.slurm else "") == task]
+    task = slurm.array_task if slurm else ""
+    return [run for run in runs if (run.slurm.array_task if run.slurm else "") == task]
 
 
 def describe_changes(run: PastRun) -> str:

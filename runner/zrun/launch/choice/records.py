@@ -50,12 +50,12 @@ class LaunchRequest:
     slurm: SlurmJob | None = None
     on_cluster: bool = False
     attach: bool = False
-    once: str = ""
-    goes_back: bool = False
+    once_key: str = ""
+    has_step_option: bool = False
     is_launch: bool = False
 
     @property
-    def submits(self) -> bool:
+    def is_slurm_submission(self) -> bool:
         """Whether the launch is about to submit a Slurm job, and so runs outside an allocation."""
         return self.slurm is not None and not self.slurm.id
 
@@ -74,7 +74,7 @@ class Match:
 
     """
 
-    changed: tuple[str, ...] = ()
+    changed_variables: tuple[str, ...] = ()
     other_arguments: int = 0
     is_incidental: bool = False
     is_recorded: bool = True
@@ -84,7 +84,7 @@ class Match:
     @property
     def distance(self) -> int:
         """The number of variables and arguments that differ."""
-        return len(self.changed) + self.other_arguments
+        return len(self.changed_variables) + self.other_arguments
 
     @property
     def is_exact(self) -> bool:
@@ -96,7 +96,11 @@ class Match:
             return f"another content of {', '.join(self.other_contents[:MOST_NAMED])}"
         if self.other_arguments:
             return "other arguments"
-        return f"other values of {', '.join(self.changed[:MOST_NAMED])}" if self.changed else "another release"
+        return (
+            f"other values of {', '.join(self.changed_variables[:MOST_NAMED])}"
+            if self.changed_variables
+            else "another release"
+        )
 
 
 class Relation(Enum):
@@ -129,7 +133,7 @@ class PastRun(Protocol):
         """The Slurm job that launched it last."""
 
     @property
-    def standing(self) -> Standing | None:
+    def occupying_slurm_status(self) -> Standing | None:
         """The state of another Slurm job that holds the run, so that this launch cannot have it. Otherwise None."""
 
     @property
@@ -157,11 +161,11 @@ class PastRun(Protocol):
         """Why the ranks refused to continue this run unasked, having found other settings; "" if they did not."""
 
     @property
-    def edited(self) -> list[str]:
+    def edited_files(self) -> list[str]:
         """The modules and settings files that differ from those that it has read."""
 
     @property
-    def deleted(self) -> list[str]:
+    def deleted_output_folders(self) -> list[str]:
         """Its output folders that are gone."""
 
 
@@ -188,9 +192,9 @@ class RunChoice:
 
     folder: RunFolder | None
     message: str
-    done: bool = False
-    requeued: bool = False
-    unasked: bool = False
+    needs_no_start: bool = False
+    was_killed_by_slurm: bool = False
+    is_implicit_resume: bool = False
     earlier_attempts: int = 0
     warning: str = ""
     is_submitted: bool = False

@@ -14,33 +14,37 @@ def resume_unfinished(run: PastRun, note: str = "") -> RunChoice:
     """Resume a run that was preempted, or that is neither final nor live."""
     fate = "was preempted" if run.state == JobState.PREEMPTED else "was interrupted"
     description = describe_resume(run.saved_work, note)
-    return RunChoice(run.folder, f"{run.job} {fate}; {description}", requeued=run.was_killed_by_slurm)
+    return RunChoice(run.folder, f"{run.job} {fate}; {description}", was_killed_by_slurm=run.was_killed_by_slurm)
 
 
 def resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
     """After a requeue, resume the run in any state except SUCCEEDED; Slurm has killed the previous launch."""
     if run.state == JobState.SUCCEEDED:
-        return RunChoice(run.folder, f"{run.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", done=True)
+        return RunChoice(
+            run.folder, f"{run.job} had already SUCCEEDED when Slurm requeued job {slurm.id}", needs_no_start=True
+        )
     saved = run.saved_work
     description = f"resuming {run.job}" if saved is SavedWork.CERTAIN else f"{run.job}: {describe_resume(saved)}"
     return RunChoice(
-        run.folder, f"Slurm requeued job {slurm.id} (restart {slurm.restarts}); {description}", requeued=True
+        run.folder,
+        f"Slurm requeued job {slurm.id} (restart {slurm.requeue_count}); {description}",
+        was_killed_by_slurm=True,
     )
 
 
 def resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     """Resume the run that `--resume` asks for, even if it has failed or was stopped."""
     job = run.job
-    if run.standing is not None:  # another Slurm job holds it
-        return follow_or_refuse_held(request, run, run.standing)
-    if run.state == JobState.SUCCEEDED and not request.goes_back:
+    if run.occupying_slurm_status is not None:  # another Slurm job holds it
+        return follow_or_refuse_held(request, run, run.occupying_slurm_status)
+    if run.state == JobState.SUCCEEDED and not request.has_step_option:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:
         raise UsageError(f"{job} is live", f"follow it with `zrun logs -f {job}`, or stop it with `zrun stop {job}`")
 
     if run.state in ENDED_FOR_GOOD:
         message = f"{job} is {run.state}; {describe_resume(run.saved_work)}"
-        return RunChoice(run.folder, message, requeued=run.was_killed_by_slurm)
+        return RunChoice(run.folder, message, was_killed_by_slurm=run.was_killed_by_slurm)
     return resume_unfinished(run)
 
 
@@ -60,7 +64,7 @@ def choose_for_bare_resume(
     newest, match = candidates[0]
     unfinished = [run.job for run, _ in candidates if run.state != JobState.SUCCEEDED]
     # Runs with other variables, or twins, may be the members of a sweep. Then the newest need not be the one meant.
-    if len(unfinished) > 1 and (match.changed or match.has_twin):
+    if len(unfinished) > 1 and (match.changed_variables or match.has_twin):
         listed = ", ".join(unfinished[:MOST_NAMED])
         raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")
     return resume_on_request(request, newest)
@@ -84,11 +88,11 @@ def follow_or_refuse_held(request: LaunchRequest, run: PastRun, standing: Standi
             f"to change it, give `zrun stop {job}`, and launch with --resume={job}; "
             "for a second job, name another output folder, or pass --fresh",
         )
-    if not request.submits:
+    if not request.is_slurm_submission:
         raise UsageError(
             live_message, f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh"
         )
-    return RunChoice(run.folder, f"{live_message}; following it (--fresh submits another)", done=True)
+    return RunChoice(run.folder, f"{live_message}; following it (--fresh submits another)", needs_no_start=True)
 
 
 def describe_resume(saved: SavedWork, note: str = "") -> str:

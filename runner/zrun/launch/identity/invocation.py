@@ -17,7 +17,7 @@ from typing import Final
 from zrun.core.strings.secret_references import hide_variables
 from zrun.launch.identity.reading import Reader
 from zrun.launch.identity.values import Identity, Value, digest
-from zrun.launch.identity.variables import counting
+from zrun.launch.identity.variables import identifying_variables
 from zrun.spec.job import JobSpec
 from zrun.spec.secret_values import select_secrets
 
@@ -57,7 +57,7 @@ class Invocation:
 
     identity: Identity
     caller: Identity
-    dated: frozenset[int]
+    dated_word_positions: frozenset[int]
 
     @classmethod
     def of(
@@ -77,7 +77,9 @@ class Invocation:
         return cls(
             identity=Identity(digest([caller_settings, *settings_of(spec, environment)]), words, variables),
             caller=Identity(digest([caller_settings, which_copy(spec, environment)]), caller_words),
-            dated=frozenset(position for position, word in enumerate(words) if reader.has_date(word.text)),
+            dated_word_positions=frozenset(
+                position for position, word in enumerate(words) if reader.has_date(word.text)
+            ),
         )
 
     @property
@@ -100,8 +102,8 @@ def read_variables(
     # A name may not be valid UTF-8, so it is stored with escapes: `ascii` without its quotes.
     return {
         ascii(name)[1:-1]: reader.value(text, name, by_command=name in by_command)
-        # `counting` drops the variables that are no part of an identity. Secrets within the other values are masked.
-        for name, text in hide_variables(counting(environment), secrets).items()
+        # `identifying_variables` drops the variables that are no part of an identity. Secrets within the other values are masked.
+        for name, text in hide_variables(identifying_variables(environment), secrets).items()
         if name not in spec.secret_names
     }
 
@@ -121,8 +123,8 @@ def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | N
     """
     array_task = [variables.get(name) for name in _ARRAY_TASK]
 
-    # With `joins_tasks`, each node is one task of an `srun`. If that has further tasks, they may form other jobs.
-    shares_srun = spec.joins_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
+    # With `nodes_are_srun_tasks`, each node is one task of an `srun`. If that has further tasks, they may form other jobs.
+    shares_srun = spec.nodes_are_srun_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
     if spec.nodes_max == 1 or shares_srun:
         return [array_task, [variables.get(name, "0") for name in _COPY_INDEX]]
     return [array_task, []]

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from zrun.launch.identity.values import Differences, Value, digest
-from zrun.launch.identity.variables import counting
+from zrun.launch.identity.variables import identifying_variables
 
 _UNRECORDED: Final = re.compile(
     r"""
@@ -73,8 +73,8 @@ def changed_variables(
         left_out: The variables that were not recorded because their values looked new.
 
     """
-    # Begin with the recorded variables that are no longer set. `counting` drops those that today's rules ignore.
-    changed = counting(dict.fromkeys(recorded, "")).keys() - now.keys()
+    # Begin with the recorded variables that are no longer set. `identifying_variables` drops those that today's rules ignore.
+    changed = identifying_variables(dict.fromkeys(recorded, "")).keys() - now.keys()
     for name, value in now.items():
         if name in left_out:
             # There is no old value to compare with. Accept today's if it has a changing part too, such as a time,

@@ -50,7 +50,7 @@ class Value(msgspec.Struct, frozen=True, array_like=True):
         """Whether results that were stored under the earlier value would now be looked for elsewhere."""
         return self.text != earlier.text and (self.is_place or earlier.is_place)
 
-    def hidden(self, salt: str) -> "Value":
+    def with_hashed_texts(self, salt: str) -> "Value":
         """Return the value with digests for its texts, which may be secret."""
         return msgspec.structs.replace(self, text=digest([salt, self.text]), shape=digest([salt, self.shape]))
 
@@ -81,10 +81,10 @@ class Identity(msgspec.Struct, frozen=True):
     words: list[Value]
     variables: dict[str, Value] = {}
 
-    def hidden(self, salt: str) -> "Identity":
+    def with_hashed_texts(self, salt: str) -> "Identity":
         """Return the identity as it is stored, with digests for its texts. The `salt` is the run's id."""
-        variables = {name: value.hidden(salt) for name, value in self.variables.items()}
-        return Identity(self.settings, [word.hidden(salt) for word in self.words], variables)
+        variables = {name: value.with_hashed_texts(salt) for name, value in self.variables.items()}
+        return Identity(self.settings, [word.with_hashed_texts(salt) for word in self.words], variables)
 
     def compare(self, earlier: "Identity") -> Differences | None:
         """Return how this identity differs, or None if it has other settings or another number of words."""

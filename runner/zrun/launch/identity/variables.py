@@ -57,7 +57,7 @@ _NAMES: Final = frozenset(
 )
 
 
-def counting(variables: Mapping[str, str]) -> dict[str, str]:
+def identifying_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are part of a command's identity."""
     prefixes = (*_PREFIXES, *_kubernetes_services(variables))
     names = _NAMES | _shared_names(variables)

@@ -29,7 +29,7 @@ class AdditionChanges:
         """What the command line and the shell had added for the run; None if it has no record of that."""
         return job_file_record.read(self.folder)
 
-    def select_other_training(self) -> bool:
+    def is_other_training(self) -> bool:
         """Whether the run was launched with other arguments, or other values of variables that select a training.
 
         Whether a changed variable selects a training depends on where it comes from:
@@ -45,7 +45,7 @@ class AdditionChanges:
             return True
 
         passed = self._changed_variables & (old_additions.passed | self.new.passed)
-        knows_all_code = bool(self.files.digests) and self.spec.run[0].endswith(".py")
+        knows_all_code = bool(self.files.source_digests) and self.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
             passed = runs.mentioned_variables(self.folder, passed)
         referenced = self._changed_variables & old_additions.referenced & self.new.referenced
@@ -54,13 +54,13 @@ class AdditionChanges:
 
         # An inherited variable may have changed without the user's intent. So it starts a new run only under Trainer or
         # Lightning, whose ranks can still recognize the old training and go back to its run (formats/other_runs.py).
-        return bool(self.files.output_folder and self.changed_in_shell)
+        return bool(self.files.output_folder and self.changed_shell_variables)
 
     def _has_other_arguments(self, old_additions: JobFileRecord) -> bool:
         """Whether the command line adds other words than it did for the run, such as those after `--`."""
         # An Identity holds a launch's settings, words and variables. These two get only the words. The run has stored
-        # digests that are salted with its id, so `hidden` turns the new words into such digests too.
-        new_arguments = Identity("", self.new.identity.words).hidden(self.folder.job)
+        # digests that are salted with its id, so `with_hashed_texts` turns the new words into such digests too.
+        new_arguments = Identity("", self.new.identity.words).with_hashed_texts(self.folder.job)
         old_arguments = Identity("", old_additions.identity.words)
         differences = new_arguments.compare(old_arguments)  # None if the number of words differs
         return differences is None or bool(differences.words)
@@ -69,11 +69,11 @@ class AdditionChanges:
     def _changed_variables(self) -> set[str]:
         if self.old is None:
             return set()
-        now = self.new.identity.hidden(self.folder.job)
+        now = self.new.identity.with_hashed_texts(self.folder.job)
         return set(now.changed_variables(self.old.identity))
 
     @cached_property
-    def changed_in_shell(self) -> set[str]:
+    def changed_shell_variables(self) -> set[str]:
         """The variables that the ranks inherit with another value, and that the job's own code mentions."""
         if self.old is None:
             return set()

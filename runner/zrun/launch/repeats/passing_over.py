@@ -60,9 +60,9 @@ class PassRules:
         # This launch may read what an earlier one saves. A launch notes "trained" when it has saved new files.
         if self.command_folder.notes("trained") or (resumes_after_success and self._follows_newer_results(last)):
             return "an earlier launch has run again"
-        if not resumes_after_success and (edited := run.edited):
+        if not resumes_after_success and (edited := run.edited_files):
             return f"{edited[0]} was edited"
-        return last.obstacle()
+        return last.reason_to_rerun()
 
     def _follows_newer_results(self, last: EarlierLaunch) -> bool:
         """Whether a launch that precedes this one in the command has run again, and saved, since `last` ended."""

@@ -22,14 +22,14 @@ class RunSearch:
     """The search for one launch."""
 
     matcher: LaunchCommand
-    """Compares the launch with earlier runs. The command's previous launches have taken the runs in its `used`.
+    """Compares the launch with earlier runs. The command's previous launches have taken the runs in its `used_run_ids`.
 
-    `own_runs()` lists the exact matches. `see(folder)` returns any run as a PastRun, whose `match` says how its
-    arguments and variables differ (None if it is unrelated), and whose `edited` lists the files changed since.
+    `exactly_matching_runs()` lists the exact matches. `view_run(folder)` returns any run as a PastRun, whose `match` says how its
+    arguments and variables differ (None if it is unrelated), and whose `edited_files` lists the files changed since.
     """
-    family: list[RunFolder]
+    same_name_runs: list[RunFolder]
     """The runs that have the launch's name."""
-    number: int
+    launch_position: int
     """The launch's position: how many launches the command has made before it."""
     options: dict[str, str]
     """The options given to zrun, such as {"resume": ""}."""
@@ -40,9 +40,9 @@ class RunSearch:
     def find_last_run(self) -> PastRun | None:
         """Return the newest run of this very launch. Prefer one whose code and settings files are unchanged."""
         self._mark_twins_of_old_releases()
-        own_runs = self.matcher.own_runs()
+        own_runs = self.matcher.exactly_matching_runs()
         for run in own_runs:
-            if not run.edited:
+            if not run.edited_files:
                 return run
         return own_runs[0] if own_runs else None
 
@@ -52,7 +52,9 @@ class RunSearch:
         Those releases told equal launches apart only by their numbers. Their records are those without a `caller`.
         """
         launches = {
-            run.folder: earlier for run in self.matcher.own_runs() if (earlier := self.read_earlier(run.folder))
+            run.folder: earlier
+            for run in self.matcher.exactly_matching_runs()
+            if (earlier := self.read_earlier(run.folder))
         }
         old_launches = {folder: earlier for folder, earlier in launches.items() if earlier.record.caller is None}
         if len({earlier.record.number for earlier in old_launches.values()}) > 1:
@@ -73,9 +75,9 @@ class RunSearch:
 
     def _find_only_similar(self) -> PastRun | None:
         """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
-        family_runs = [self.matcher.see(folder) for folder in self.family]
+        family_runs = [self.matcher.view_run(folder) for folder in self.same_name_runs]
         similar = [run for run in family_runs if run.match and not run.match.other_arguments]
-        return similar[0] if len(similar) == 1 and similar[0].job not in self.matcher.used else None
+        return similar[0] if len(similar) == 1 and similar[0].job not in self.matcher.used_run_ids else None
 
     def _find_by_requested_id(self, job: str) -> RunFolder | None:
         """Return the run of `--resume=JOB` if it is meant for this launch: no other run may fit the launch better.
@@ -86,17 +88,19 @@ class RunSearch:
 
         def misfit(folder: RunFolder) -> tuple[float, bool, bool]:
             """Return a sort key that prefers few differences, then unedited files, then the same position."""
-            run = self.matcher.see(folder)
+            run = self.matcher.view_run(folder)
             earlier = self.read_earlier(folder)
             # The position only breaks ties, because it changes whenever a sweep skips a member.
-            has_other_position = earlier is None or earlier.record.number != self.number
-            return run.match.distance if run.match else math.inf, bool(run.edited), has_other_position
+            has_other_position = earlier is None or earlier.record.number != self.launch_position
+            return run.match.distance if run.match else math.inf, bool(run.edited_files), has_other_position
 
-        unused_runs = {str(folder.job): folder for folder in self.family if folder.job not in self.matcher.used}
+        unused_runs = {
+            str(folder.job): folder for folder in self.same_name_runs if folder.job not in self.matcher.used_run_ids
+        }
         if job not in unused_runs or misfit(unused_runs[job]) > min(map(misfit, unused_runs.values())):
             return None
         # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
-        if self.matcher.see(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self.options:
+        if self.matcher.view_run(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self.options:
             return None
         is_taken = bool(self.command_folder.note("resumed"))  # only the first launch to get here has the run
         return None if is_taken else unused_runs[job]

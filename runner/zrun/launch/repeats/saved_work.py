@@ -52,7 +52,7 @@ def _has_script_saved(folder: RunFolder) -> bool:
     """Whether the *ledger*, zrun's log of the script's saves, lists a checkpoint that still exists."""
     with suppress(OSError):
         # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.
-        files = history.replay(Ledger(folder.node(""), 0, 0).read())
+        files = history.existing_saved_files(Ledger(folder.node(""), 0, 0).read())
         return any(file.kind is Kind.STATE and path.exists() for path, file in files.items())
     return False
 

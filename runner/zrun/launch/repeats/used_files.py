@@ -25,7 +25,7 @@ class UsedFiles:
     folder: RunFolder
 
     @cached_property
-    def digests(self) -> dict[str, str]:
+    def source_digests(self) -> dict[str, str]:
         """The digests of the code and settings that the run has read, by path. OUTPUT marks its output folder."""
         # Rank 0's record is taken for the whole job.
         return sources.read(sources.locate(self.folder.root, 0))
@@ -33,7 +33,7 @@ class UsedFiles:
     @cached_property
     def output_folder(self) -> str:
         """The output folder of Trainer or Lightning; "" for any other script."""
-        return next((path for path, kind in self.digests.items() if kind == sources.OUTPUT), "")
+        return next((path for path, kind in self.source_digests.items() if kind == sources.OUTPUT), "")
 
     def inputs_and_saves(self) -> tuple[set[Path], set[Path]]:
         """Return the code and settings that the run and its launches have read, and what their scripts have saved."""

@@ -59,14 +59,14 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         earlier_runs = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in namesakes]
         # Leave out the runs that were dropped because they turned out to repeat another run's training.
         earlier_runs = [run for run in earlier_runs if not other_runs.read_match(run.folder)]
-        request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once=once)
+        request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once_key=once)
         choice = choose_run(request, earlier_runs)
         if choice.message:
             say(f"zrun: {choice.message}")
         if choice.warning:
             say(f"zrun: warning: {choice.warning}")
 
-        # A choice without a folder asks for a new run. One that is `done` has a run that needs no start.
+        # A choice without a folder asks for a new run. One that is `needs_no_start` has a run that needs no start.
         if choice.folder is None:
             folder = _create_run(job_file)
             job = _submit(client, spec, folder, fresh=job_file.fresh)
@@ -75,7 +75,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         else:
             folder = choice.folder
             job = next(run.job for run in earlier_runs if run.folder == folder)
-            if not choice.done:
+            if not choice.needs_no_start:
                 _resume(client, job_file, job, folder)
         _print_join_hint(client, spec.nodes_min, address)
 

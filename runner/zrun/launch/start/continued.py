@@ -33,7 +33,7 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     spec = keep_seeding(spec, read_json(folder.spec_json))
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
-    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.requeued else "")
+    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "")
     return spec
 
 
@@ -61,9 +61,9 @@ def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, 
 
     # Clear the last launch's marks: that it resumed without `--resume`, that it ended in favour of an earlier
     # run, and what it launched.
-    folder.unasked.unlink(missing_ok=True)
+    folder.auto_resume_marker.unlink(missing_ok=True)
     other_runs.forget_match(folder)
-    folder.launches.unlink(missing_ok=True)
+    folder.launch_ids_file.unlink(missing_ok=True)
 
     options: dict[str, Any] = {}
     if spec and spec != read_json(folder.spec_json):

@@ -1,7 +1,7 @@
 """Prepares a run that gets a supervisor and a coordinator of its own. Job files and commands both come here.
 
 The caller calls `prepare_run`, then `PreparedRun.start`, and follows the job. If a job file's run fails, it calls
-`hand_over`.
+`switch_to_earlier_run`.
 
 The launch's *origin*, which is the job file or the command, chooses the run. The `folder` of its RunChoice is an
 existing run to use, or None for a new one.
@@ -19,7 +19,7 @@ from zrun.client.lookup import is_supervised
 from zrun.client.stored import check_own
 from zrun.core import env
 from zrun.core.host import atomic_files
-from zrun.core.host.trust import why_foreign
+from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
@@ -78,7 +78,7 @@ def prepare_run(
         lock.enter_context(runs.launch_lock(origin.runs_dir))
 
         choice = _choose_run(origin)
-        if choice.done:
+        if choice.needs_no_start:
             return None
         _check_checkpoint_dir(spec, origin, choice)
 
@@ -110,8 +110,8 @@ def prepare_run(
 
 def _choose_run(origin: Origin) -> RunChoice:
     """Have the origin choose a run that may be used, and tell the user of the choice."""
-    choice = unless_foreign(origin.choose(), is_asked=origin.resume is not None)
-    if choice.folder is not None and not choice.done:
+    choice = reject_other_users_run(origin.choose(), is_asked=origin.resume is not None)
+    if choice.folder is not None and not choice.needs_no_start:
         slurm_runs.check_not_stopped(choice.folder)
     announce_choice(choice)
     return choice
@@ -124,12 +124,12 @@ def announce_choice(choice: RunChoice) -> None:
         say(f"zrun: warning: {choice.warning}")
 
 
-def unless_foreign(choice: RunChoice, *, is_asked: bool) -> RunChoice:
+def reject_other_users_run(choice: RunChoice, *, is_asked: bool) -> RunChoice:
     """Return `choice`, or the choice of a new run if the chosen run is *foreign*: another user owns some of its files.
 
     `is_asked` means that the user has given `--resume`. A foreign run then raises UsageError.
     """
-    if choice.folder is None or not (why := why_foreign(choice.folder.root)):
+    if choice.folder is None or not (why := describe_foreign_ownership(choice.folder.root)):
         return choice
     if is_asked:
         check_own(choice.folder)  # raises the error
@@ -165,7 +165,7 @@ def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
     With `--on slurm`, zrun creates the directory when it submits the batch script. The launch is then repeated in the
     allocation, where its choice `is_submitted`.
     """
-    return choice.is_submitted and not (folder.journal.exists() or folder.verdict.exists())
+    return choice.is_submitted and not (folder.journal.exists() or folder.verdict_file.exists())
 
 
 def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
@@ -178,8 +178,8 @@ def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -
 def _record_launch(origin: Origin, folder: RunFolder, choice: RunChoice, *, is_new: bool) -> None:
     """Record the run's origin, and its Slurm allocation if any, so that a later launch can recognize the run."""
     if isinstance(origin, Command):
-        # `unasked` means that the run continues without `--resume`, only because the command is the same.
-        origin.record(folder, unasked=choice.unasked)
+        # `is_implicit_resume` means that the run continues without `--resume`, only because the command is the same.
+        origin.record(folder, unasked=choice.is_implicit_resume)
         slurm_runs.begin(folder)
     else:
         origin.record(folder, is_new=is_new, is_submitted=choice.is_submitted)
@@ -194,10 +194,12 @@ def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_
     """
     # The parent is the job that runs the command above this launch, if there is one. The registry calls it `host`.
     parent_job = observer.host.job if observer.host else ""
-    keeps_entry = keeps_place and any((entry.job, entry.host) == (folder.job, parent_job) for entry in registry.known())
+    keeps_entry = keeps_place and any(
+        (entry.job, entry.host) == (folder.job, parent_job) for entry in registry.list_runs()
+    )
     if not keeps_entry:
         registry.register(folder.job, spec.name, folder.root, host=parent_job)
-    observer.uses(folder)
+    observer.on_run_chosen(folder)
 
 
 def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
@@ -215,12 +217,12 @@ def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
 def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
     """Say what the launch does, for the heading.
 
-    A job with `may_launch` runs a command, such as a shell script, that may launch trainings. Those can resume although
+    A job with `may_run_own_launcher` runs a command, such as a shell script, that may launch trainings. Those can resume although
     this run is new, so the heading does not call it new while one of them is unfinished.
     """
     if choice.folder is not None:
         return "resuming" if find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
-    if spec.may_launch and not origin.fresh and has_unfinished_launch(origin.runs_dir, spec.name):
+    if spec.may_run_own_launcher and not origin.fresh and has_unfinished_launch(origin.runs_dir, spec.name):
         return "running the command again"
     return "a new run"
 
@@ -247,7 +249,7 @@ def make_starter(
     return start
 
 
-def hand_over(job_file: JobFile, folder: RunFolder) -> JobFile | None:
+def switch_to_earlier_run(job_file: JobFile, folder: RunFolder) -> JobFile | None:
     """If the failed run in `folder` has given way to an earlier run, return a JobFile that resumes the earlier run.
 
     A launch cannot always tell that it repeats an earlier run's training, and then starts a new run. A rank that

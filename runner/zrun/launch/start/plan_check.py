@@ -48,7 +48,7 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
     inputs_json = msgspec.to_builtins(inputs)
     if read_json(folder.plan).get("asked") == inputs_json:
         return []  # a resumed run, whose warnings were already shown
-    context = replace(planning.build_context(spec, folder.root.parent), within_s=_MODEL_WITHIN_S)
+    context = replace(planning.build_context(spec, folder.root.parent), timeout_s=_MODEL_WITHIN_S)
     size = resolve_model_size(inputs, context)
 
     from zrun.launch import local_plan  # only now, because most launches do not know their model

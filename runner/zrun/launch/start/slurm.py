@@ -2,7 +2,7 @@
 
 `submit` serves `zrun launch --on slurm`. A *task* is a task of a job array, and any other job has one task.
 
-    1. Choose each task's run. The choice has a `folder` if it continues a run, and is `done` if Slurm has that run.
+    1. Choose each task's run. The choice has a `folder` if it continues a run, and is `needs_no_start` if Slurm has that run.
     2. Render the script, create the new runs' directories, and call sbatch.
     3. Record the Slurm job in each run, with a Submission from which `resubmit` repeats the call for `zrun resume`.
 
@@ -29,7 +29,7 @@ from zrun.launch import runs
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.start.checkpoint_dir import check_checkpoints
-from zrun.launch.start.embedded import announce_choice, create_run, unless_foreign
+from zrun.launch.start.embedded import announce_choice, create_run, reject_other_users_run
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
 from zrun.render.target import RenderRequest
@@ -75,11 +75,13 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
         if len(job_files) > 1:
             job_files = _assign_earlier_runs(job_files)
         # A *foreign* run has files of another user. A new run replaces it, unless `--resume` makes that an error.
-        choices = [unless_foreign(job_file.choose(), is_asked=job_file.resume is not None) for job_file in job_files]
+        choices = [
+            reject_other_users_run(job_file.choose(), is_asked=job_file.resume is not None) for job_file in job_files
+        ]
         planned = list(zip(job_files, choices, strict=True))
         # One call of sbatch submits the whole array, so it would duplicate any task that Slurm still has.
-        if any(choice.done for choice in choices):
-            return [_announce_submitted(job_file, choice) for job_file, choice in planned if choice.done]
+        if any(choice.needs_no_start for choice in choices):
+            return [_announce_submitted(job_file, choice) for job_file, choice in planned if choice.needs_no_start]
 
         for job_file, choice in planned:
             announce_choice(choice)
@@ -99,7 +101,7 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
         for (job_file, choice), folder in zip(planned, folders, strict=True):
             task = job_file.task
             if choice.folder is None:
-                job = SlurmJob(accepted.id, restarts=0, task=task)
+                job = SlurmJob(accepted.id, requeue_count=0, array_task=task)
                 runs.write_job(folder, spec_to_dict(job_file.spec), to_yaml(job_file.spec), job)
             job_file.additions.write(folder)  # what the command line and the shell add to the job file
             accepted.record_in(folder, task, _describe_submission(job_file.spec, request.file, agent_flags))
@@ -109,12 +111,12 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
 def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dict[str, Any], zrun: str) -> None:
     """Submit a run again, with its own job and options of sbatch. The caller holds the launch lock."""
     # Use the first submission's SBATCH_* variables in place of this shell's. A value of None unsets a variable.
-    env.change(dict.fromkeys(_sbatch_variables()) | before["variables"])
+    env.set_or_unset(dict.fromkeys(_sbatch_variables()) | before["variables"])
     flags = (*before["agent_flags"], "--run-dir", str(folder.root.parent), f"--resume={folder.job}")
     script = _render(RenderRequest(spec, Path(before["file"]), zrun, flags))
 
     last_slurm_job = runs.read_slurm_job(folder)
-    task = last_slurm_job.task if last_slurm_job else ""
+    task = last_slurm_job.array_task if last_slurm_job else ""
     arguments = slurm_flags.sbatch_arguments(spec)
     if task:
         arguments.append(f"--array={task}")
@@ -131,7 +133,7 @@ def _assign_earlier_runs(job_files: Sequence[JobFile]) -> list[JobFile]:
     by_task: dict[tuple[str, str], list[RunFolder]] = defaultdict(list)
     for folder in runs.find_runs_where(job_files[0].runs_dir, lambda _: True):
         if job := runs.read_slurm_job(folder):
-            by_task[read_spec(folder)["name"], job.task].append(folder)
+            by_task[read_spec(folder)["name"], job.array_task].append(folder)
     return [replace(job_file, candidates=by_task[job_file.spec.name, job_file.task]) for job_file in job_files]
 
 
@@ -176,7 +178,7 @@ def _render(request: RenderRequest) -> str:
     in_job_file = slurm_flags.job_options(request.spec)
     inherited = {option: env.get(name) for name, option in slurm_flags.VARIABLES.items() if option not in in_job_file}
     options = tuple(f"{option}={value}" for option, value in inherited.items() if value)
-    script = slurm.render(replace(request, options=options))
+    script = slurm.render(replace(request, scheduler_options=options))
     for hint in script.hints:
         say(f"zrun: {hint}")
     return script.text

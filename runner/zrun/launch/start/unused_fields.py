@@ -59,7 +59,7 @@ def _by_run(spec: JobSpec) -> Iterator[Rule]:
         yield (_RANGE,), "a launch below a shell script or a tool keeps the size that it starts with"
         if spec.nproc_per_node != 1:
             yield ("nproc_per_node",), "the command's own launcher sets the number of ranks"
-    if spec.launcher == "torchrun" or (spec.launcher == "exec" and not spec.may_launch):
+    if spec.launcher == "torchrun" or (spec.launcher == "exec" and not spec.may_run_own_launcher):
         yield ("standby.max_memory", "standby.paced"), f"a job with `launcher: {spec.launcher}` gets no standbys"
     if spec.numa_binding != "off":
         yield ("standby.max_memory", "standby.paced"), "a job with numa_binding gets no standbys"

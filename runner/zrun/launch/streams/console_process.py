@@ -42,7 +42,7 @@ class ConsoleProcess:
         # stdout and stderr are *merged* if they are the same file or terminal.
         merged = identify_file(console.STDOUT) == identify_file(console.STDERR)
         # The keys of NAMES are the descriptors of stdout and stderr.
-        self._greeting = json.dumps(layout.channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
+        self._greeting = json.dumps(layout.choose_channels(set(filter(os.isatty, NAMES)), merged=merged)).encode()
         self._router = Router(layout, merged=merged)
 
         self._listener = listener
@@ -79,7 +79,7 @@ class ConsoleProcess:
         self._work.put(None)
         writer.join()
         self._router.close()
-        return int(self._router.lost_output)
+        return int(self._router.has_lost_output)
 
     def _timeout_s(self) -> float:
         if self._ending:
@@ -146,7 +146,7 @@ class ConsoleProcess:
             try:
                 task = self._work.get(timeout=_TICK_S)
             except queue.Empty:
-                self._router.idle()
+                self._router.flush_partial_markers()
                 continue
             if task is None:
                 return

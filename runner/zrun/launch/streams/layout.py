@@ -83,7 +83,7 @@ class Layout:
             role_name=self.role, rank=source.rank, local_rank=source.local_rank, hostname=self.hostname
         )
 
-    def channels(self, terminals: set[int], *, merged: bool) -> list[list[Channel]]:
+    def choose_channels(self, terminals: set[int], *, merged: bool) -> list[list[Channel]]:
         """Choose what each rank gets as [stdout, stderr]: a terminal if the stream passes through to one, or a pipe.
 
         `terminals` has those of our own streams that are terminals. `merged` says that both are the same file. A rank's

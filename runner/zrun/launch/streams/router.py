@@ -43,7 +43,7 @@ class Router:
     """Removes the step markers from each stream and writes the rest where the layout says.
 
     Writes block for as long as the destination does, and never raise. A reader that has gone, or a closed terminal,
-    is the user's choice. Any other error is reported once and sets `lost_output`, and later writes are tried again.
+    is the user's choice. Any other error is reported once and sets `has_lost_output`, and later writes are tried again.
     """
 
     def __init__(self, layout: Layout, *, merged: bool) -> None:
@@ -59,7 +59,7 @@ class Router:
         self._failed_targets: set[int | str] = set()
 
     @property
-    def lost_output(self) -> bool:
+    def has_lost_output(self) -> bool:
         return bool(self._failed_targets)
 
     def route(self, source: Source, data: bytes) -> None:
@@ -82,7 +82,7 @@ class Router:
             text, _markers = strip_marks(message)
             self._emit(source, text, final=False)
 
-    def idle(self) -> None:
+    def flush_partial_markers(self) -> None:
         """Call when no output has come for a moment: what looked like the start of a marker was none."""
         for source, pending in self._pending.items():
             if pending.marker:

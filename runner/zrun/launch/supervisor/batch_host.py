@@ -62,7 +62,7 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled
     """Requeue the job if Slurm says that nobody has ended it, and that its nodes no longer include the batch host."""
     facts = describe(job.id)  # the fields of `scontrol show job`
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
-    is_same_allocation = facts.get("Restarts") == str(job.restarts)  # Slurm counts each requeue
+    is_same_allocation = facts.get("Restarts") == str(job.requeue_count)  # Slurm counts each requeue
     if not (is_unfinished and is_same_allocation):
         return
     if not facts.get("BatchHost") or not facts.get("NodeList"):

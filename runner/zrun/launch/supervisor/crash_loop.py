@@ -21,7 +21,7 @@ _EXTERNAL: Final = frozenset(
 )
 
 
-def crashed(code: int | None, lived_s: float) -> bool:
+def is_early_crash(code: int | None, lived_s: float) -> bool:
     """Whether the process failed by itself soon after its start, as opposed to being killed, dismissed or cut off."""
     return code not in _EXTERNAL and lived_s < STABLE_S
 

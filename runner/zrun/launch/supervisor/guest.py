@@ -76,7 +76,7 @@ class GuestSupervisor(Supervision[Service]):
         try:
             for service in supervisor.children:
                 service.connection = guests.connect(command, service.name)
-            supervisor.locks.append(hold_lock(folder))
+            supervisor.lock_descriptors.append(hold_lock(folder))
         except OSError:
             supervisor._release()
             return None
@@ -88,9 +88,11 @@ class GuestSupervisor(Supervision[Service]):
 
     def terminate(self) -> None:
         """Tell the supervisor that the verdict has been read."""
-        self.hurry = True  # the loop need no longer keep the coordinator for the viewer
+        self.is_verdict_delivered = True  # the loop need no longer keep the coordinator for the viewer
         with suppress(OSError):
-            os.write(self._wake, b"!")  # interrupts `wait`, which watches this pipe's other end, `_woken`
+            os.write(
+                self._wakeup_write_fd, b"!"
+            )  # interrupts `wait`, which watches this pipe's other end, `_wakeup_read_fd`
 
     def _run_and_release(self) -> None:
         try:
@@ -104,7 +106,7 @@ class GuestSupervisor(Supervision[Service]):
         for service in self.children:
             if service.connection is not None:
                 service.connection.close()
-        for lock in self.locks:
+        for lock in self.lock_descriptors:
             os.close(lock)
 
     def log(self, text: str) -> None:
@@ -122,25 +124,25 @@ class GuestSupervisor(Supervision[Service]):
             except OSError:
                 # The program has died. The command's supervisor either replaces it, or gives up and ends this process.
                 self._disconnect(child)
-                child.not_before = time.monotonic() + _RECONNECT_S
+                child.next_start_at = time.monotonic() + _RECONNECT_S
                 return
-        child.started = read_start_time(child.pid)  # tells the process from a later one with the same pid
-        child.born = time.monotonic()  # when this service began
+        child.start_ticks = read_start_time(child.pid)  # tells the process from a later one with the same pid
+        child.started_at = time.monotonic()  # when this service began
 
     def collect_exits(self, now: float) -> None:
         self._shims = [shim for shim in self._shims if shim.poll() is None]
         while self._exits:
-            self._died(*self._exits.pop(0), now)  # schedules the next connection, or gives up
+            self._handle_child_exit(*self._exits.pop(0), now)  # schedules the next connection, or gives up
 
     def wait(self, until: float) -> None:
         connected = {service.connection: service for service in self.children if service.connection is not None}
-        watched = [self._woken, *(connection.fileno() for connection in connected)]
+        watched = [self._wakeup_read_fd, *(connection.fileno() for connection in connected)]
         ready, _, _ = select.select(watched, [], [], max(0.01, until - time.monotonic()))
-        if self._woken in ready:
-            os.read(self._woken, 4096)
+        if self._wakeup_read_fd in ready:
+            os.read(self._wakeup_read_fd, 4096)
         for connection, service in connected.items():
             if connection.fileno() in ready:
-                self._deletion.hurry()  # check soon whether the run directory was deleted
+                self._deletion_watch.reset_check_interval()  # check soon whether the run directory was deleted
                 self._read(service, connection)
 
     def _read(self, service: Service, connection: socket.socket) -> None:

@@ -30,7 +30,7 @@ from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.files import hold_lock, living_children, log_path
 from zrun.launch.supervisor.lost_nodes import LostNodeWatch
-from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap
+from zrun.launch.supervisor.process import Child, become_subreaper, children_of, kill_session, reap_children
 from zrun.launch.supervisor.supervision import AGENT_LEAVES_S, Supervision
 from zrun.launch.supervisor.waking import Waker
 
@@ -53,7 +53,7 @@ class Supervisor(Supervision[Child]):
     or stop the job. Once the job is final, it means that the viewer has read the verdict.
 
     `log`, `start_child`, `collect_exits`, `wait` and `end` implement the base class's abstract methods. That class owns
-    the pipe, which is written at `_wake` and read at `_woken`. Its `_died` schedules a child's restart.
+    the pipe, which is written at `_wakeup_write_fd` and read at `_wakeup_read_fd`. Its `_handle_child_exit` schedules a child's restart.
 
     `coordinator_command(port)` and `agent_command()` build the command line for each start. `term_stops` is set under
     Slurm, where SIGTERM may mean that the user has cancelled the job.
@@ -72,11 +72,11 @@ class Supervisor(Supervision[Child]):
     ) -> None:
         coordinator = Child("coordinator", log_path(folder, "coordinator"))
         super().__init__(folder, coordinator, Child("agent", log_path(folder, "agent")), port)
-        self.replaces = replaces
+        self.is_replacement = replaces
         self._term_request = "" if term_stops else "preempt"
         """What SIGTERM asks of the coordinator: "preempt" or "stop". If it is empty, Slurm is asked at the signal."""
         # Under Slurm, the coordinator ignores SIGTERM, which every process of the job gets.
-        self.ends_coordinator = signal.SIGINT if term_stops else signal.SIGTERM
+        self.coordinator_exit_signal = signal.SIGINT if term_stops else signal.SIGTERM
         self.coordinator_command = coordinator_command
         self.agent_command = agent_command
         self._term_request_due: float | None = None
@@ -102,26 +102,28 @@ class Supervisor(Supervision[Child]):
 
         Signals meant for the viewer get empty handlers, because ranks would inherit SIG_IGN.
         """
-        signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._wakeup_write_fd, warn_on_full_buffer=False)
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
             signal.signal(number, lambda *_: None)
             signal.siginterrupt(number, False)  # under `zrun drill`, even mkdir and rename can be interrupted
         signal.signal(signal.SIGTERM, lambda *_: self._on_term())
 
     def _on_term(self) -> None:
-        if self._final():
-            self.hurry = True  # the loop then dismisses the coordinator, which would otherwise wait for the viewer
+        if self._is_job_final():
+            self.is_verdict_delivered = (
+                True  # the loop then dismisses the coordinator, which would otherwise wait for the viewer
+            )
         elif self._term_request_due is None:
             self._term_request_due = 0.0  # due at once; `wait` sends the request
 
     def collect_exits(self, now: float) -> None:
-        for pid, code in reap():
+        for pid, code in reap_children():
             for child in self.children:
                 if child.pid == pid:
-                    self._died(child, code, now)
+                    self._handle_child_exit(child, code, now)
         for child in self.children:
-            if child.adopted_gone():
-                self._died(child, None, now)
+            if child.is_adopted_and_gone():
+                self._handle_child_exit(child, None, now)
 
     # --- actions
 
@@ -129,19 +131,19 @@ class Supervisor(Supervision[Child]):
         """Adopt the children that a dead supervisor has left running."""
         for name, survivor in living_children(self.folder).items():
             child = self.coordinator if name == self.coordinator.name else self.agent
-            if child is self.coordinator and not self.replaces:
+            if child is self.coordinator and not self.is_replacement:
                 # This is a new launch, which the old coordinator has not answered. So a new one must take its place.
                 send(survivor.pid, signal.SIGKILL, survivor.started)
             elif child.adopt(survivor.pid):
                 log(f"adopted {name} {survivor.pid}")
 
-        if self.replaces:
+        if self.is_replacement:
             log("replacing a supervisor that has died")
             self.port = urlsplit(read_coordinator(self.folder)["address"]).port or 0
             self._write_state()
 
     def _continue_stopped_children(self, now: float) -> None:
-        running = [Proc(child.pid, child.started) for child in self.children if child.pid]
+        running = [Proc(child.pid, child.start_ticks) for child in self.children if child.pid]
         for process in self._waker.look(running, now):
             log(f"continued process {process.pid}, which had been stopped for a minute")
 
@@ -180,28 +182,28 @@ class Supervisor(Supervision[Child]):
         deadlines = [until, self._waker.due]
         if self._term_request_due is not None:
             deadlines.append(self._term_request_due)
-        if self.agent.adopted or self.coordinator.adopted:
+        if self.agent.is_adopted or self.coordinator.is_adopted:
             deadlines.append(now + ADOPTED_POLL_S)  # an adopted process sends us no SIGCHLD
 
         timeout = max(0.01, min(deadlines) - now)
-        ready, _, _ = select.select([self._woken], [], [], timeout)
-        if self._woken in ready:
-            os.read(self._woken, 4096)
-            self._deletion.hurry()  # check soon whether the run directory was deleted
+        ready, _, _ = select.select([self._wakeup_read_fd], [], [], timeout)
+        if self._wakeup_read_fd in ready:
+            os.read(self._wakeup_read_fd, 4096)
+            self._deletion_watch.reset_check_interval()  # check soon whether the run directory was deleted
 
     # --- shutdown
 
     def end(self) -> None:
         """Send the agent SIGTERM, kill its session after a grace period, then kill remaining orphans."""
-        if self.failed:
-            self.coordinator.signal(self.ends_coordinator)
+        if self.failure_reason:
+            self.coordinator.signal(self.coordinator_exit_signal)
         self.agent.signal(signal.SIGTERM)
 
         # Note the agent's pid now. Its exit resets `agent.pid`, while other processes of its session may remain.
-        agent_session = (self.agent.pid, self.agent.started)
+        agent_session = (self.agent.pid, self.agent.start_ticks)
         coordinator = self.coordinator
         if not self._wait_until(lambda: not self.agent.pid and not self.coordinator.pid, AGENT_LEAVES_S):
-            for pid, started in (agent_session, (coordinator.pid, coordinator.started)):
+            for pid, started in (agent_session, (coordinator.pid, coordinator.start_ticks)):
                 if pid:
                     kill_session(pid, started)
 
@@ -218,9 +220,9 @@ class Supervisor(Supervision[Child]):
                 return True
             if now >= deadline:
                 return False
-            ready, _, _ = select.select([self._woken], [], [], 0.05)
+            ready, _, _ = select.select([self._wakeup_read_fd], [], [], 0.05)
             if ready:
-                os.read(self._woken, 4096)  # or each later wait would return at once
+                os.read(self._wakeup_read_fd, 4096)  # or each later wait would return at once
 
 
 def log(text: str) -> None:

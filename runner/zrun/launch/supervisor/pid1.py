@@ -57,11 +57,11 @@ def proc_is_ours() -> bool:
 
 def _run_init(child: int) -> int:
     from zrun.core.host.syscalls import send
-    from zrun.launch.supervisor.process import reap  # imported lazily to keep startup fast
+    from zrun.launch.supervisor.process import reap_children  # imported lazily to keep startup fast
 
     code: int | None = None
     while True:
-        for pid, status in reap():
+        for pid, status in reap_children():
             if pid == child:
                 code = status if status >= 0 else 128 - status
         remaining = [child] if code is None else _programs()

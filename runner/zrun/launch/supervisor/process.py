@@ -46,14 +46,14 @@ class Child:
     name: str
     log: Path
     pid: int = 0
-    started: int = 0
+    start_ticks: int = 0
     """Start time in clock ticks since boot, which guards against pid reuse."""
-    born: float = 0.0
+    started_at: float = 0.0
     """Monotonic seconds of the last start."""
-    restarts: RestartTracker = field(default_factory=lambda: RestartTracker(min_delay_s=0.2, max_delay_s=5.0))
-    deaths: int = 0
-    last_exit: int | None = None
-    not_before: float = 0.0
+    restart_tracker: RestartTracker = field(default_factory=lambda: RestartTracker(min_delay_s=0.2, max_delay_s=5.0))
+    exit_count: int = 0
+    last_exit_code: int | None = None
+    next_start_at: float = 0.0
     """The earliest monotonic time at which the program may be started again."""
     _process: "subprocess.Popen[bytes] | None" = field(default=None, repr=False)
 
@@ -64,8 +64,8 @@ class Child:
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=cwd, start_new_session=True
             )
         self.pid = self._process.pid
-        self.born = time.monotonic()
-        self.started = read_start_time(self.pid)
+        self.started_at = time.monotonic()
+        self.start_ticks = read_start_time(self.pid)
 
     def adopt(self, pid: int) -> bool:
         """Monitor a process that an earlier supervisor started. Return False if it has exited."""
@@ -73,11 +73,11 @@ class Child:
         if stat is None or not stat.alive:
             return False
         self.pid = pid
-        self.started = stat.started
-        self.born = time.monotonic()
+        self.start_ticks = stat.started
+        self.started_at = time.monotonic()
         return True
 
-    def died(self, code: int | None, *, short_s: float, now: float) -> None:
+    def note_exit(self, code: int | None, *, short_s: float, now: float) -> None:
         """Record an exit and schedule the restart. `code` is None for an adopted process.
 
         The delay doubles with each exit. It is reset if the process has lived for at least `short_s`, unless
@@ -87,27 +87,27 @@ class Child:
             self._process.returncode = code  # reaped here, not by subprocess
         self.pid = 0
         self._process = None
-        self.last_exit = code
-        self.deaths += 1
+        self.last_exit_code = code
+        self.exit_count += 1
 
-        lived_s = now - self.born
-        stable = lived_s >= short_s and not crash_loop.crashed(code, lived_s)
-        self.not_before = now + self.restarts.record_exit(code, lived_s, reset_backoff=stable)
+        lived_s = now - self.started_at
+        stable = lived_s >= short_s and not crash_loop.is_early_crash(code, lived_s)
+        self.next_start_at = now + self.restart_tracker.record_exit(code, lived_s, reset_backoff=stable)
 
     @property
-    def adopted(self) -> bool:
+    def is_adopted(self) -> bool:
         """Whether an earlier supervisor has started the process. Its exit then sends no SIGCHLD, and must be polled."""
         return bool(self.pid) and self._process is None
 
-    def adopted_gone(self) -> bool:
-        return self.adopted and not is_alive(Proc(self.pid, self.started))
+    def is_adopted_and_gone(self) -> bool:
+        return self.is_adopted and not is_alive(Proc(self.pid, self.start_ticks))
 
     def signal(self, number: int) -> None:
         if self.pid:
-            send(self.pid, number, self.started)
+            send(self.pid, number, self.start_ticks)
 
 
-def reap() -> Iterator[tuple[int, int]]:
+def reap_children() -> Iterator[tuple[int, int]]:
     """Reap exited children and yield (pid, exit code). The code is negative for a signal."""
     while True:
         try:

@@ -15,18 +15,18 @@ class RestartTracker:
 
     min_delay_s: float
     max_delay_s: float
-    streak: int = 0
+    exits_since_reset: int = 0
     """Exits since the backoff was reset, including the one that reset it. The delay doubles from the second on."""
-    crashes: int = 0
-    """Consecutive crashes, as defined by `crash_loop.crashed`."""
+    consecutive_crashes: int = 0
+    """Consecutive crashes, as defined by `crash_loop.is_early_crash`."""
 
     def record_exit(self, code: int | None, lived_s: float, *, reset_backoff: bool) -> float:
         """Count an exit and return the delay in seconds before the next start. `code` is None if unknown."""
-        self.crashes = self.crashes + 1 if crash_loop.crashed(code, lived_s) else 0
-        self.streak = 1 if reset_backoff else self.streak + 1
-        return min(self.min_delay_s * 2.0 ** min(self.streak - 1, _MAX_DOUBLINGS), self.max_delay_s)
+        self.consecutive_crashes = self.consecutive_crashes + 1 if crash_loop.is_early_crash(code, lived_s) else 0
+        self.exits_since_reset = 1 if reset_backoff else self.exits_since_reset + 1
+        return min(self.min_delay_s * 2.0 ** min(self.exits_since_reset - 1, _MAX_DOUBLINGS), self.max_delay_s)
 
     @property
-    def exhausted(self) -> bool:
+    def is_at_crash_limit(self) -> bool:
         """Whether the process has reached the limit of consecutive crashes."""
-        return self.crashes >= crash_loop.LIMIT
+        return self.consecutive_crashes >= crash_loop.LIMIT

@@ -29,23 +29,23 @@ _PER_TASK: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class SlurmJob:
-    """Identifies a Slurm job. `task` is the array task id, if any; each task has its own run."""
+    """Identifies a Slurm job. `array_task` is the array task id, if any; each task has its own run."""
 
     id: str
-    restarts: int = 0
-    task: str = ""
+    requeue_count: int = 0
+    array_task: str = ""
 
-    def written(self) -> str:
+    def to_text(self) -> str:
         """Return the text `ID RESTARTS [TASK]`, which `read` parses."""
-        return f"{self.id} {self.restarts} {self.task}".rstrip()
+        return f"{self.id} {self.requeue_count} {self.array_task}".rstrip()
 
     def name_in(self, facts: dict[str, str]) -> str:
         """Return the job's name for scontrol, given its fields. In a job array, the id may mean the whole array."""
-        return f"{facts['ArrayJobId']}_{self.task}" if "ArrayJobId" in facts else self.id
+        return f"{facts['ArrayJobId']}_{self.array_task}" if "ArrayJobId" in facts else self.id
 
     def requeued_since(self, earlier: "SlurmJob") -> bool:
         """Whether this is a later requeue of the same job."""
-        return self.id == earlier.id and self.restarts > earlier.restarts
+        return self.id == earlier.id and self.requeue_count > earlier.requeue_count
 
 
 def from_env() -> SlurmJob | None:
@@ -123,7 +123,7 @@ def request_for_term() -> str:
         and facts.get("JobState") in {"COMPLETING", "CANCELLED"}
         and facts.get("PreemptTime", "None") == "None"
         and facts.get("Reason") not in {"TimeLimit", "NodeDown", "DeadLine"}
-        and facts.get("Restarts") == str(job.restarts)  # a requeue would have raised the count
+        and facts.get("Restarts") == str(job.requeue_count)  # a requeue would have raised the count
     )
     return "stop" if cancelled else "preempt"
 
@@ -175,7 +175,7 @@ def _seconds_to_limit(facts: dict[str, str]) -> float | None:
         return None
 
 
-def first_seconds_left() -> float:
+def seconds_to_initial_limit() -> float:
     """Return the time until the limit that held at this step's start, without asking scontrol.
 
     Slurm sets the variable since 23.02. Without it, the time is infinite.
@@ -193,7 +193,7 @@ def is_running(job: SlurmJob) -> bool | None:
     """Whether the job still has its allocation, or None if Slurm does not say."""
     facts = describe(job.id)
     if facts.get("JobState") in {"RUNNING", "SUSPENDED"}:
-        return facts.get("Restarts") == str(job.restarts)  # after a requeue, the same id has another allocation
+        return facts.get("Restarts") == str(job.requeue_count)  # after a requeue, the same id has another allocation
     return False if facts.get("JobState") in {*ENDED, "PENDING"} else None
 
 
@@ -213,7 +213,7 @@ def _is_interactive() -> bool:
     return bool(env.get("SLURM_PTY_PORT"))
 
 
-def end_step(tasks: str) -> None:
+def terminate_other_tasks(tasks: str) -> None:
     """Send SIGTERM to the other tasks of this step, if the step's number of tasks is `tasks`.
 
     A step of another size may also hold other jobs, and is left alone.

@@ -30,7 +30,7 @@ TIMEOUT_S: Final = 60.0
 MAX_PARALLEL: Final = 32
 
 
-def ssh(host: str, *remote: str) -> list[str]:
+def build_ssh_command(host: str, *remote: str) -> list[str]:
     """Build an ssh command that runs `remote` under sh, regardless of the login shell."""
     program = shlex.split(env.get(env.SSH)) or ["ssh"]
     command = [*program, *OPTIONS, "--", host]
@@ -79,7 +79,7 @@ def _problem(host: str, version: str) -> str:
     """Return why the host cannot be used, or an empty string if it can."""
     try:
         process = subprocess.run(
-            ssh(host, build_remote_command("--version")),
+            build_ssh_command(host, build_remote_command("--version")),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -20,7 +20,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import crash_loop
 from zrun.launch.supervisor.restart import RestartTracker
-from zrun.launch.supervisor.ssh import build_remote_command, ssh
+from zrun.launch.supervisor.ssh import build_remote_command, build_ssh_command
 
 POLL_S: Final = 0.1
 PAUSE_S: Final = (0.5, 30.0)
@@ -39,39 +39,39 @@ class Host:
 
     name: str
     process: "subprocess.Popen[bytes] | None" = None
-    born: float = 0.0
+    started_at: float = 0.0
     """The monotonic time of the last start."""
-    not_before: float = 0.0
+    next_start_at: float = 0.0
     """The monotonic time of the next start."""
-    over: bool = False
+    is_finished: bool = False
     """The agent is not started again."""
-    restarts: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, streak=1))
-    """Doubles the pause with each early exit, from the first on (`streak=1`). Too many crashes make it `exhausted`."""
+    restart_tracker: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, exits_since_reset=1))
+    """Doubles the pause with each early exit, from the first on (`exits_since_reset=1`). Too many crashes make it `is_at_crash_limit`."""
 
     def begin(self, address: str, token: str, now: float) -> None:
         """Start the agent over ssh. The token goes through stdin, so that no command line shows it."""
         agent = build_remote_command("agent", "--join", address, "--token-file", "-", "--node", self.name)
-        self.process = subprocess.Popen(ssh(self.name, agent), stdin=subprocess.PIPE)
-        self.born = now
+        self.process = subprocess.Popen(build_ssh_command(self.name, agent), stdin=subprocess.PIPE)
+        self.started_at = now
         with contextlib.suppress(OSError):  # an immediate exit is noticed at the next poll
             assert self.process.stdin is not None
             self.process.stdin.write(token.encode() + b"\n")
             self.process.stdin.flush()
         log("agent starts", self.name)
 
-    def look(self, now: float) -> None:
+    def check_for_exit(self, now: float) -> None:
         """If ssh has exited, schedule a restart or mark the host as finished."""
         code = self.process.poll() if self.process is not None else None
         if self.process is None or code is None:
             return
 
         self.process = None
-        lived_s = now - self.born
-        backoff_s = self.restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
-        self.over = code in FINAL_CODES or self.restarts.exhausted
+        lived_s = now - self.started_at
+        backoff_s = self.restart_tracker.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
+        self.is_finished = code in FINAL_CODES or self.restart_tracker.is_at_crash_limit
         pause_s = REFUSED_S if code == Exit.NOT_ALLOWED else backoff_s
-        self.not_before = now + pause_s
-        log(f"ssh ended with {code}" + ("" if self.over else f", retrying in {pause_s:g} s"), self.name)
+        self.next_start_at = now + pause_s
+        log(f"ssh ended with {code}" + ("" if self.is_finished else f", retrying in {pause_s:g} s"), self.name)
 
     def hang_up(self) -> None:
         if self.process is not None and self.process.stdin is not None:
@@ -85,19 +85,19 @@ def supervise(folder: RunFolder, hosts: list[Host]) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda received, _frame: stop_signals.append(received))
 
-    while not all(host.over for host in hosts):
+    while not all(host.is_finished for host in hosts):
         now = time.monotonic()
         # There is no address until the coordinator has published one.
         address = None if stop_signals else read_address(folder)
         for host in hosts:
-            host.look(now)
+            host.check_for_exit(now)
             if stop_signals:
                 host.hang_up()
-                host.over |= host.process is None
-            elif address and host.process is None and not host.over and now >= host.not_before:
+                host.is_finished |= host.process is None
+            elif address and host.process is None and not host.is_finished and now >= host.next_start_at:
                 host.begin(address, read_token(folder), now)
         time.sleep(POLL_S)
-    return crash_loop.GAVE_UP if all(host.restarts.exhausted for host in hosts) else Exit.DONE
+    return crash_loop.GAVE_UP if all(host.restart_tracker.is_at_crash_limit for host in hosts) else Exit.DONE
 
 
 def log(text: str, host: str) -> None:

@@ -42,10 +42,10 @@ class StartedSupervisor(Protocol):
 
 def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
     """Write a resume request for the coordinator, and reset verdict.json to PENDING."""
-    verdict = read_json(folder.verdict)
+    verdict = read_json(folder.verdict_file)
     if verdict:
         atomic_files.write_json(
-            folder.verdict, {**verdict, "state": "PENDING", "reason": "about to be resumed", "exit_code": None}
+            folder.verdict_file, {**verdict, "state": "PENDING", "reason": "about to be resumed", "exit_code": None}
         )
     atomic_files.write_json(folder.resume_request, options)
 
@@ -64,7 +64,9 @@ def start_supervisor(folder: RunFolder, parent_run: RunFolder | None = None) -> 
 
     old_address = read_address(folder)
     port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
-    folder.coordinator.unlink(missing_ok=True)  # or the old address would pass for that of the new coordinator
+    folder.coordinator_address_file.unlink(
+        missing_ok=True
+    )  # or the old address would pass for that of the new coordinator
 
     # A guest must have the default backend, which is one local agent. It must also have no *offer*: extra descriptors
     # of the command, as in `3<data`. Only a supervisor process can pass those on to the rank.

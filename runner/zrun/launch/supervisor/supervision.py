@@ -43,7 +43,7 @@ class Supervision(ABC, Generic[C]):
     exited, or when a child cannot be kept running. Meanwhile it restores a deleted run directory, and has the job save
     before Slurm's time limit. A subclass says how children start and end.
 
-    Each child has a `pid`, which is 0 while it is not running, and `not_before`, the earliest time for its next start.
+    Each child has a `pid`, which is 0 while it is not running, and `next_start_at`, the earliest time for its next start.
     """
 
     def __init__(self, folder: RunFolder, coordinator: C, agent: C, port: int) -> None:
@@ -52,16 +52,16 @@ class Supervision(ABC, Generic[C]):
         self.agent = agent
         self.children = (coordinator, agent)
         self.port = port
-        self.locks: list[int] = []
+        self.lock_descriptors: list[int] = []
         """The open descriptors that hold supervisor.lock."""
-        self.ends_coordinator = signal.SIGTERM
+        self.coordinator_exit_signal = signal.SIGTERM
         """The signal that makes the coordinator exit."""
-        self.came_up: set[str] = set()
+        self.properly_started_children: set[str] = set()
         """The names of the children that have started properly at least once."""
-        self.hurry = False
+        self.is_verdict_delivered = False
         """The viewer has received the verdict, so the coordinator need not stay up to deliver it."""
 
-        self.failed = ""
+        self.failure_reason = ""
         """Why the supervision has given up, if it has."""
         self.failed_program = ""
         """The name of the child that could not be kept running."""
@@ -69,12 +69,12 @@ class Supervision(ABC, Generic[C]):
         """A message for the viewer while a child keeps crashing, even if it is still being restarted."""
 
         self._files = LaunchFiles(folder)
-        self._deletion = deleted_files.DeletionWatch(folder.root)
+        self._deletion_watch = deleted_files.DeletionWatch(folder.root)
         self._restored = False
         """The run directory was deleted, and has been created again."""
         self._time_limit = TimeLimitWatch(folder, self.log)
-        # A pipe: a write to `_wake` interrupts `wait`, which watches `_woken`.
-        self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        # A pipe: a write to `_wakeup_write_fd` interrupts `wait`, which watches `_wakeup_read_fd`.
+        self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     @abstractmethod
     def log(self, text: str) -> None:
@@ -82,11 +82,11 @@ class Supervision(ABC, Generic[C]):
 
     @abstractmethod
     def start_child(self, child: C) -> None:
-        """Set the child's `pid`, or its `not_before` for another try. Raises OSError."""
+        """Set the child's `pid`, or its `next_start_at` for another try. Raises OSError."""
 
     @abstractmethod
     def collect_exits(self, now: float) -> None:
-        """Call `_died` for each child that has ended."""
+        """Call `_handle_child_exit` for each child that has ended."""
 
     @abstractmethod
     def wait(self, until: float) -> None:
@@ -107,18 +107,18 @@ class Supervision(ABC, Generic[C]):
             self._start_due(now)
             if now >= self._time_limit.due:
                 self._time_limit.look()
-            start_times = [child.not_before for child in self.children if not child.pid]
-            self.wait(min(*start_times, self._deletion.due_at, self._time_limit.due))
+            start_times = [child.next_start_at for child in self.children if not child.pid]
+            self.wait(min(*start_times, self._deletion_watch.due_at, self._time_limit.due))
 
-        if self.failed:
-            self.log(self.failed)
+        if self.failure_reason:
+            self.log(self.failure_reason)
         self.end()
         self._write_state()
-        return 1 if self.failed else 0
+        return 1 if self.failure_reason else 0
 
     def _start_due(self, now: float) -> None:
         for child in self.children:
-            if child.pid or now < child.not_before or deleted_files.is_missing(self.folder.root):
+            if child.pid or now < child.next_start_at or deleted_files.is_missing(self.folder.root):
                 continue
             try:
                 self.start_child(child)
@@ -126,7 +126,7 @@ class Supervision(ABC, Generic[C]):
                 if not self._may_be_training():
                     raise
                 self.log(f"cannot start the {child.name} yet: {error}")
-                child.not_before = now + SHORT_S
+                child.next_start_at = now + SHORT_S
             if child.pid:
                 self.log(f"{child.name} is process {child.pid}")
                 self._write_state()
@@ -136,46 +136,52 @@ class Supervision(ABC, Generic[C]):
     def _over(self, now: float) -> bool:
         """Whether the supervision ends now. Also notes a failure, and dismisses a coordinator that nobody needs."""
         self._give_up_if_hopeless(now)
-        if self.failed:
+        if self.failure_reason:
             return True
 
-        if self.hurry and not self.agent.pid:  # the viewer already has the verdict
-            self.coordinator.signal(self.ends_coordinator)
+        if self.is_verdict_delivered and not self.agent.pid:  # the viewer already has the verdict
+            self.coordinator.signal(self.coordinator_exit_signal)
         # Without a death, a pid of 0 only means that the coordinator has yet to be started.
-        return not self.coordinator.pid and self.coordinator.deaths > 0 and self._final()
+        return not self.coordinator.pid and self.coordinator.exit_count > 0 and self._is_job_final()
 
-    def _final(self) -> bool:
+    def _is_job_final(self) -> bool:
         """Whether the job is final and no resume is pending.
 
         A coordinator that cannot write verdict.json, as on a full disk, reports the end by exiting with OVER_UNWRITTEN.
         """
-        over = self.coordinator.last_exit == OVER_UNWRITTEN or read_state(self.folder) in FINAL
+        over = self.coordinator.last_exit_code == OVER_UNWRITTEN or read_state(self.folder) in FINAL
         return over and not self.folder.resume_request.exists()
 
     def _give_up_if_hopeless(self, now: float) -> None:
-        """Set `failed` in the two cases in which starting a child again cannot help."""
-        if self._history_is_lost() and not self._final():
-            self.failed = "the run directory was deleted, and the coordinator ended before it could restore its journal"
+        """Set `failure_reason` in the two cases in which starting a child again cannot help."""
+        if self._history_is_lost() and not self._is_job_final():
+            self.failure_reason = (
+                "the run directory was deleted, and the coordinator ended before it could restore its journal"
+            )
 
         # Behind srun or ssh, a wrapper restarts the agent, and exits with GAVE_UP once it has done so too often. The
-        # job then has until `not_before` to become final, as it may be about to finish on the other nodes.
-        if self.agent.last_exit == crash_loop.GAVE_UP and now >= self.agent.not_before and not self._final():
+        # job then has until `next_start_at` to become final, as it may be about to finish on the other nodes.
+        if (
+            self.agent.last_exit_code == crash_loop.GAVE_UP
+            and now >= self.agent.next_start_at
+            and not self._is_job_final()
+        ):
             self.failed_program = self.agent.name
-            self.failed = f"the agent crashed {crash_loop.LIMIT} times in a row"
+            self.failure_reason = f"the agent crashed {crash_loop.LIMIT} times in a row"
 
     # --- after a child's exit
 
-    def _died(self, child: C, code: int | None, now: float) -> None:
+    def _handle_child_exit(self, child: C, code: int | None, now: float) -> None:
         """Record a child's exit and schedule its restart. Give up if it has died too often in a row."""
         if child is self.coordinator:
             self._note_coordinator_start(child)
-        elif now - child.born >= SHORT_S or code == 0:
+        elif now - child.started_at >= SHORT_S or code == 0:
             # The agent has lived for a while or ended well, so it had started properly.
-            self.came_up.add(child.name)
+            self.properly_started_children.add(child.name)
 
-        child.died(code, short_s=SHORT_S, now=now)
+        child.note_exit(code, short_s=SHORT_S, now=now)
         if child is self.agent and code in (0, crash_loop.GAVE_UP):
-            child.not_before = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
+            child.next_start_at = now + AGENT_LEAVES_S  # a deliberate exit; the job is probably about to be final
         self.log(f"{child.name} ended with {'an unknown code' if code is None else code}")
 
         self._tell_viewer_of_crashes(child, code)
@@ -189,16 +195,16 @@ class Supervision(ABC, Generic[C]):
         """
         published = read_coordinator(self.folder)
         if published["pid"] == child.pid:
-            self.came_up.add(child.name)
+            self.properly_started_children.add(child.name)
             self.port = urlsplit(published["address"]).port or 0
-        elif child.restarts.streak >= 3:
+        elif child.restart_tracker.exits_since_reset >= 3:
             self.port = 0
 
     def _tell_viewer_of_crashes(self, child: C, code: int | None) -> None:
         """Set or clear `crash_loop`. The viewer is told at the lower limit, even if this child gets more tries."""
-        if self.failed or self._final():
+        if self.failure_reason or self._is_job_final():
             return
-        short_lives = child.restarts.streak
+        short_lives = child.restart_tracker.exits_since_reset
         looping = short_lives >= NEVER_CAME_UP or code == crash_loop.GAVE_UP
         cause = crash_loop.last_message(child.log) or f"exit code {code}"
         self.crash_loop = f"the {child.name} keeps crashing: {cause}" if looping else ""
@@ -206,11 +212,11 @@ class Supervision(ABC, Generic[C]):
     def _give_up_after_short_lives(self, child: C, code: int | None) -> None:
         if child is self.coordinator and self._may_be_training():
             return  # ranks train on without their coordinator, and giving up would kill them
-        short_lives = child.restarts.streak
-        limit = _MAX_SHORT_LIVES if child.name in self.came_up else NEVER_CAME_UP
-        if short_lives >= limit and not self._final():
+        short_lives = child.restart_tracker.exits_since_reset
+        limit = _MAX_SHORT_LIVES if child.name in self.properly_started_children else NEVER_CAME_UP
+        if short_lives >= limit and not self._is_job_final():
             self.failed_program = child.name
-            self.failed = f"the {child.name} died {short_lives} times in a row, last with code {code}"
+            self.failure_reason = f"the {child.name} died {short_lives} times in a row, last with code {code}"
 
     def _may_be_training(self) -> bool:
         """Whether ranks may be running, which the supervisor must not give up on.
@@ -229,16 +235,16 @@ class Supervision(ABC, Generic[C]):
 
     def _restore_folder(self, now: float) -> None:
         """Create the run directory again after the script has cleared its parent."""
-        if not self._deletion.is_deleted(self.folder.token, now):
+        if not self._deletion_watch.is_deleted(self.folder.token, now):
             return
         try:
             self._files.restore()
             if deleted_files.is_missing(self.folder.supervisor_lock):
-                self.locks.append(hold_lock(self.folder))
+                self.lock_descriptors.append(hold_lock(self.folder))
         except OSError:
             return  # tried again at the next check
         self._restored = True
-        self._deletion.restore_own_log()
+        self._deletion_watch.restore_own_log()
         self._write_state()
 
     def _history_is_lost(self) -> bool:
@@ -252,9 +258,9 @@ class Supervision(ABC, Generic[C]):
             child.name: {
                 "pid": child.pid,
                 "started": read_start_time(child.pid) if child.pid else 0,
-                "deaths": child.deaths,
-                "short_lives": child.restarts.streak,
-                "last_exit": child.last_exit,
+                "deaths": child.exit_count,
+                "short_lives": child.restart_tracker.exits_since_reset,
+                "last_exit": child.last_exit_code,
             }
             for child in self.children
         }
@@ -262,7 +268,7 @@ class Supervision(ABC, Generic[C]):
         facts = {
             **own,
             **programs,
-            "failed": self.failed,
+            "failed": self.failure_reason,
             "failed_program": self.failed_program,
             "crash_loop": self.crash_loop,
         }

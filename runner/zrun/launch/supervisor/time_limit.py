@@ -67,7 +67,7 @@ class TimeLimitWatch:
         self._log = log
         self._spec = read_spec(folder)
         self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec["observe"] else math.inf
-        self._end = time.monotonic() + slurm_job.first_seconds_left()
+        self._end = time.monotonic() + slurm_job.seconds_to_initial_limit()
         """The monotonic time at which the allocation ends. It is infinite if that is unknown, or without a limit."""
         self._asked_at: dict[int, float] = {}
         """The monotonic time at which each attempt was last asked to save."""

@@ -5,7 +5,7 @@ With `{do: skip, factor: 10}`, a loss also counts as bad if it is over ten times
 
 from typing import Any, Final
 
-from zrun.spec.field_types.kinds import BAD, Kind, ScalarKind, choice, describe_node, unique
+from zrun.spec.field_types.kinds import BAD, Kind, ScalarKind, choice, describe_node, unique_pairs
 from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
 from zrun.spec.syntax.problem import Problems, Wrong, quoted
 
@@ -48,7 +48,7 @@ class OnBadLoss(Kind):
 
         problems_before = problems.count
         values: dict[str, Any] = {"do": "skip", "factor": None}
-        for name, child in unique(node, path, problems):
+        for name, child in unique_pairs(node, path, problems):
             kind = _KINDS.get(name.text)
             if kind is None:
                 problems.add(name.span, f"{path} has no field {quoted(name.text)}", expected=self.expects)
@@ -64,9 +64,9 @@ class OnBadLoss(Kind):
         block = {
             "type": "object",
             "additionalProperties": False,
-            "properties": {name: kind.form for name, kind in _KINDS.items()},
+            "properties": {name: kind.json_schema for name, kind in _KINDS.items()},
         }
-        return {"anyOf": [_WORD.form, block]}
+        return {"anyOf": [_WORD.json_schema, block]}
 
 
 ON_BAD_LOSS: Final = OnBadLoss()

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.spec.field_types.kinds import BAD, FALSE_WORDS, OMIT, Kind, describe_node, unique
+from zrun.spec.field_types.kinds import BAD, FALSE_WORDS, OMIT, Kind, describe_node, unique_pairs
 from zrun.spec.field_types.names import unknown_field
 from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
 from zrun.spec.syntax.problem import Problems
@@ -29,20 +29,24 @@ class Field:
     name: str
     kind: Kind
     doc: str
-    targets: tuple[str, ...] = ()
+    attribute_names: tuple[str, ...] = ()
     """The struct attributes to set; with several, the value is a tuple. Default: the name, plus its unit if any."""
     required: bool = False
 
-    def spread(self, value: Any) -> dict[str, Any]:
+    def to_struct_attributes(self, value: Any) -> dict[str, Any]:
         """Map a parsed value to struct attributes.
 
         For example, `nodes: 2:4` is parsed as (2, 4), and becomes `nodes_min=2` and `nodes_max=4`.
         """
-        return dict(zip(self.targets, value, strict=True)) if len(self.targets) > 1 else {self.targets[0]: value}
+        return (
+            dict(zip(self.attribute_names, value, strict=True))
+            if len(self.attribute_names) > 1
+            else {self.attribute_names[0]: value}
+        )
 
-    def gather(self, struct: Any) -> Any:
-        """Read the field's value from a struct; the inverse of `spread`."""
-        values = tuple(getattr(struct, name) for name in self.targets)
+    def read_from_struct(self, struct: Any) -> Any:
+        """Read the field's value from a struct; the inverse of `to_struct_attributes`."""
+        values = tuple(getattr(struct, name) for name in self.attribute_names)
         return values if len(values) > 1 else values[0]
 
 
@@ -59,7 +63,8 @@ class Block(Kind):
     ) -> None:
         self.struct = struct
         self.fields = tuple(
-            replace(field, targets=field.targets or (_find_attribute(struct, field.name),)) for field in fields
+            replace(field, attribute_names=field.attribute_names or (_find_attribute(struct, field.name),))
+            for field in fields
         )
         self.expects = expects
         self.by_name = {field.name: field for field in self.fields}
@@ -70,7 +75,7 @@ class Block(Kind):
 
     def default(self, field: Field) -> Any:
         """Return the field's default, or REQUIRED."""
-        infos = [self._attributes[name] for name in field.targets]
+        infos = [self._attributes[name] for name in field.attribute_names]
         if field.required or any(info.required for info in infos):
             return REQUIRED
         values = tuple(
@@ -96,17 +101,17 @@ class Block(Kind):
 
         values: dict[str, Any] = {}
         problems_before = problems.count
-        for name, child in unique(node, path, problems):  # reports and skips duplicate keys
+        for name, child in unique_pairs(node, path, problems):  # reports and skips duplicate keys
             field = self.by_name.get(name.text)
             field_path = f"{path}.{name.text}" if path else name.text
-            if problems.full:  # no further problem would be shown
+            if problems.is_at_display_limit:  # no further problem would be shown
                 break
             if field is None:
                 unknown_field(name, path, tuple(self.by_name), problems)
                 continue
             value = field.kind.read(child, field_path, problems)
             if value is not BAD:
-                values |= field.spread(value)
+                values |= field.to_struct_attributes(value)
 
         for field in self.fields:
             if self.default(field) is REQUIRED and node.get(field.name) is None:
@@ -115,7 +120,7 @@ class Block(Kind):
         return values if problems.count == problems_before else BAD
 
     def show(self, value: Any) -> Any:
-        values = {field.name: field.kind.show(field.gather(value)) for field in self.fields}
+        values = {field.name: field.kind.show(field.read_from_struct(value)) for field in self.fields}
         return {name: part for name, part in values.items() if part is not OMIT}
 
     def schema(self) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.spec.field_types.kinds import BAD, OMIT, Kind, ListOf, describe_node
 from zrun.spec.field_types.values import TEXT
-from zrun.spec.syntax.folding import unfold
+from zrun.spec.syntax.folding import restore_line_breaks
 from zrun.spec.syntax.nodes import Node, Scalar, SequenceNode
 from zrun.spec.syntax.problem import Problems, Wrong, quoted, validate_text
 from zrun.spec.syntax.shell_words import split
@@ -115,9 +115,9 @@ def read_words(node: Node, variables: Variables | None = None) -> list[str]:
         case SequenceNode(items=[_, *_]):
             return [validate_text(check_length(_word(item))) for item in node.items]
         case Scalar(empty=False):
-            # YAML may have folded the command's lines into one, so `unfold` also needs the file's own text.
+            # YAML may have folded the command's lines into one, so `restore_line_breaks` also needs the file's own text.
             source = node.span.source.text[node.span.start : node.span.end]
-            return split(unfold(validate_text(node.text), source), variables)
+            return split(restore_line_breaks(validate_text(node.text), source), variables)
         case _:
             raise Wrong(f"{describe_node(node)} cannot be run")
 

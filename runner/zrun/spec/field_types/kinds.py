@@ -84,7 +84,7 @@ class ScalarKind(Kind):
 
     expects: str
     parse: Callable[[str], Any]
-    form: dict[str, Any]
+    json_schema: dict[str, Any]
     """The JSON schema of a value."""
     write: Callable[[Any], Any] = str
     verbatim: bool = False
@@ -104,7 +104,7 @@ class ScalarKind(Kind):
         return self.write(value)
 
     def schema(self) -> dict[str, Any]:
-        return dict(self.form)
+        return dict(self.json_schema)
 
 
 def or_word(kind: ScalarKind, word: str, meaning: Any = None) -> ScalarKind:
@@ -116,11 +116,11 @@ def or_word(kind: ScalarKind, word: str, meaning: Any = None) -> ScalarKind:
     def write(value: Any) -> Any:
         return word if value == meaning else kind.write(value)
 
-    form = {"anyOf": [{"const": word}, kind.form]}
+    form = {"anyOf": [{"const": word}, kind.json_schema]}
     return ScalarKind(f"{kind.expects}, or {word}", parse, form, write, kind.verbatim)
 
 
-def explicit(kind: ScalarKind, default: Any) -> ScalarKind:
+def with_explicit_flag(kind: ScalarKind, default: Any) -> ScalarKind:
     """Make `kind` parse to `(value, True)`, while a field that the job leaves out is `(default, False)`.
 
     This is for a field such as `seed`, where writing the default value differs from writing nothing.
@@ -180,21 +180,21 @@ class MapOf(Kind):
     value: Kind
     check_name: Callable[[str], str | None]
     """Raises Wrong for an invalid name. May return its canonical spelling."""
-    name_form: dict[str, Any]
+    name_schema: dict[str, Any]
     """The JSON schema of a name."""
     expects: str = "a block of names and values"
-    base: Callable[[], dict[str, Any]] = dict
+    default_entries: Callable[[], dict[str, Any]] = dict
     """Returns the default entries."""
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
         if isinstance(node, Scalar) and node.empty:
-            return self.base()
+            return self.default_entries()
         if not isinstance(node, MappingNode):
             return self.reject(node, f"{path}: {describe_node(node)} is not a block", problems)
 
-        values = self.base()
+        values = self.default_entries()
         is_valid = True
-        for name, child in unique(node, path, problems):
+        for name, child in unique_pairs(node, path, problems):
             key = name.text
             try:
                 key = self.check_name(key) or key
@@ -209,10 +209,10 @@ class MapOf(Kind):
         return {name: self.value.show(entry) for name, entry in value.items()}
 
     def schema(self) -> dict[str, Any]:
-        return {"type": "object", "propertyNames": self.name_form, "additionalProperties": self.value.schema()}
+        return {"type": "object", "propertyNames": self.name_schema, "additionalProperties": self.value.schema()}
 
 
-def unique(node: MappingNode, path: str, problems: Problems) -> list[tuple[Scalar, Node]]:
+def unique_pairs(node: MappingNode, path: str, problems: Problems) -> list[tuple[Scalar, Node]]:
     """Return a block's pairs. Duplicate keys are reported as problems and skipped."""
     first_keys: dict[str, Scalar] = {}
     pairs: list[tuple[Scalar, Node]] = []
@@ -220,7 +220,7 @@ def unique(node: MappingNode, path: str, problems: Problems) -> list[tuple[Scala
         if name.text not in first_keys:
             first_keys[name.text] = name
             pairs.append((name, value))
-        elif not problems.full:
+        elif not problems.is_at_display_limit:
             line, _, _ = first_keys[name.text].span.source.place(first_keys[name.text].span.start)
             where = f"{path}.{name.text}" if path else name.text
             hint = "keep one of the two"

@@ -179,7 +179,7 @@ def steps(text: str) -> int:
     return count
 
 
-def cadence(text: str) -> tuple[int | None, float | None]:
+def parse_steps_or_duration(text: str) -> tuple[int | None, float | None]:
     """`500` or `500 steps` -> (500, None); `10m` -> (None, 600.0)."""
     if _STEP_UNIT.search(text) or "epoch" in text.lower() or re.fullmatch(r"[+0-9][0-9_,.'\seE+]*[kK]?", text):
         return steps(text), None
@@ -190,9 +190,9 @@ def cadence(text: str) -> tuple[int | None, float | None]:
 
 
 def checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None]:
-    """Like `cadence`, with a third value: `2 epochs` -> (None, None, 2)."""
+    """Like `parse_steps_or_duration`, with a third value: `2 epochs` -> (None, None, 2)."""
     if "epoch" not in text.lower():
-        return *cadence(text), None
+        return *parse_steps_or_duration(text), None
     match = re.fullmatch(r"([0-9]{1,12})\s*epochs?", text.lower())
     if not match or int(match[1]) < 1:
         raise Wrong(f"{quoted(text)} is not a positive whole number of epochs", "for example 1 epoch")

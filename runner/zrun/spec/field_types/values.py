@@ -54,7 +54,7 @@ def duration(at_least_s: float = 0.0, *, above_zero: bool = True) -> ScalarKind:
     return ScalarKind(units.DURATION, parse, {"type": "string", "pattern": units.DURATION_FORM}, units.show_duration)
 
 
-def unset(kind: ScalarKind) -> ScalarKind:
+def omitted_if_none(kind: ScalarKind) -> ScalarKind:
     """Make a type optional: None is omitted when the job is written."""
     return replace(kind, write=lambda value: OMIT if value is None else kind.write(value))
 
@@ -176,7 +176,7 @@ def _show_checkpoint_interval(value: tuple[int | None, float | None, int | None,
 def _memory_cadence(text: str) -> str:
     if word := find_word(text, ("auto", "off")):
         return word
-    units.cadence(text)  # only validates, since the spec stores the text
+    units.parse_steps_or_duration(text)  # only validates, since the spec stores the text
     return text
 
 
@@ -259,7 +259,7 @@ CADENCE: Final = ScalarKind(
     {
         "anyOf": [
             {"const": "auto"},
-            STEPS.form,
+            STEPS.json_schema,
             {"type": "string", "pattern": "^[0-9]+ ?epochs?$"},
             {"type": "string", "pattern": units.DURATION_FORM},
         ]
@@ -280,7 +280,7 @@ SIGNAL: Final = ScalarKind(
 )
 FAULT: Final = ScalarKind(" | ".join(FAULTS), _fault, {"enum": list(FAULTS)})
 REGEX: Final = ScalarKind("a regular expression", _re2_regex, _STRING, verbatim=True)
-STEP_REGEX: Final = unset(
+STEP_REGEX: Final = omitted_if_none(
     ScalarKind(r"a regular expression with (?P<step>\d+) in it", _step_regex, _STRING, verbatim=True)
 )
 LABELS: Final = MapOf(_ANY_TEXT, _any_name, _STRING, "a block of names and string values")

@@ -57,7 +57,7 @@ def translate(translation: Translation, words: list[str]) -> None:
     _translate_size(translation, answer)
     for name in explicit_options:
         if name in _RENDEZVOUS:
-            translation.ignore(f"--{name}", "zrun connects the ranks itself, on a free port")
+            translation.note_ignored_option(f"--{name}", "zrun connects the ranks itself, on a free port")
         elif name in answer["used"] or name in _HANDLED:
             continue  # it has taken effect, for example through the variables above
         elif name == "max_restarts":
@@ -66,7 +66,7 @@ def translate(translation: Translation, words: list[str]) -> None:
             translation.set("env.ACCELERATE_GRADIENT_ACCUMULATION_STEPS", str(options[name]), f"--{name}")
             translation.notices.append(f"applying --{name}, which `accelerate launch` applies only with DeepSpeed")
         else:
-            translation.ignore(f"--{name}", "it does not reach the script in this configuration")
+            translation.note_ignored_option(f"--{name}", "it does not reach the script in this configuration")
 
     program = [options["training_script"], *options["training_script_args"]]
     translation.set_program(program, module=bool(options["module"]), no_python=bool(options["no_python"]))
@@ -90,7 +90,9 @@ def _translate_size(translation: Translation, answer: dict[str, Any]) -> None:
     if not may_start_several:
         translation.set("nproc_per_node", "1")
         if processes > 1:
-            translation.ignore("num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu")
+            translation.note_ignored_option(
+                "num_processes", "Accelerate would start one process here; add --multi_gpu or --cpu"
+            )
     elif processes:
         origin = "--num_processes" if "num_processes" in explicit_options else ""
         translation.set("nproc_per_node", str(processes // machines), origin)
@@ -105,7 +107,7 @@ def _ask_accelerate(translation: Translation, words: list[str]) -> dict[str, Any
             [python, "-c", probe, *words],
             cwd=translation.workdir,
             # The variables of an enclosing launcher, such as RANK, would mislead Accelerate.
-            env=env.without_launchers(translation.environment)[0],
+            env=env.without_launcher_variables(translation.environment)[0],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",

@@ -52,7 +52,7 @@ def translate(translation: Translation, words: list[str]) -> None:
         if name in _REFUSED:
             raise Wrong(f"deepspeed's {option} is not supported", _REFUSED[name])
         if name in _IGNORED:
-            translation.ignore(option, _IGNORED[name])
+            translation.note_ignored_option(option, _IGNORED[name])
 
     _translate_resources(translation, options)
     # deepspeed passes this argument to the script. Each rank replaces the placeholder with its own number.

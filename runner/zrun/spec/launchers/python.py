@@ -24,9 +24,9 @@ def translate(translation: Translation) -> None:
 
 def _choose_interpreter(translation: Translation, python: str) -> None:
     """Set the job's interpreter from the command's first word, unless that means the default one."""
-    # `follows_path` asks for the Python that the user's shell would run. But a setup command, which a wrapper such as
+    # `uses_shell_path` asks for the Python that the user's shell would run. But a setup command, which a wrapper such as
     # `uv run` becomes, will choose its own.
-    if translation.follows_path and "setup" not in translation.settings and "/" not in python:
+    if translation.uses_shell_path and "setup" not in translation.settings and "/" not in python:
         on_path = shutil.which(python, path=translation.environment.get("PATH"))
         if on_path and Path(on_path).parent != Path(sys.executable).parent:  # it is not in zrun's own environment
             python = on_path
@@ -69,5 +69,5 @@ def _translate_options(translation: Translation, words: list[str]) -> None:
     # The value is the number of repetitions, so -OO becomes PYTHONOPTIMIZE=2.
     for letter in flags.replace("u", ""):
         translation.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
-    translation.execute = False  # what remains is run by Python, and is no executable of its own
+    translation.is_executable = False  # what remains is run by Python, and is no executable of its own
     translation.set_program(words, module=module, no_python=False)

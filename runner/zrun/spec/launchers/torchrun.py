@@ -119,7 +119,7 @@ def apply_options(translation: Translation, options: Mapping[str, str], program:
         if name in _FIELDS:
             translation.set(_FIELDS[name], value, f"--{name}")
         elif name in _IGNORED:
-            translation.ignore(f"--{name}", _IGNORED[name])
+            translation.note_ignored_option(f"--{name}", _IGNORED[name])
 
     if "shutdown-timeout" in options:
         translation.set("stop_grace", f"{options['shutdown-timeout']}s", "--shutdown-timeout")

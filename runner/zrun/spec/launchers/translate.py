@@ -53,7 +53,7 @@ def translate(translation: Translation) -> None:
         raise Wrong(str(error)) from error
 
 
-def is_tool(scratch: Translation) -> bool:
+def translates_to_installed_program(scratch: Translation) -> bool:
     """Whether a command comes down to an installed program, without a launcher in front. Raises Wrong.
 
     This translates `scratch` in place, so the caller must not use it for the job.
@@ -71,7 +71,7 @@ def _remove_launcher(translation: Translation) -> bool:
     if (assignment := _ASSIGNMENT.fullmatch(first)) and rest:
         name, value = assignment.groups()
         if name in ("MASTER_ADDR", "MASTER_PORT"):
-            translation.ignore(name, "zrun sets it for each attempt")
+            translation.note_ignored_option(name, "zrun sets it for each attempt")
         else:
             translation.set(f"env.{name}", value, f"{name}=")
             translation.environment = {**translation.environment, name: value}
@@ -118,11 +118,11 @@ def _remove_launcher(translation: Translation) -> bool:
 def _resolve_program(translation: Translation) -> None:
     """Decide between running a Python script inside the rank, which gives full monitoring, and `launcher: exec`.
 
-    `translation.execute` says that the command's first word is meant as a program, as after `--no-python`.
+    `translation.is_executable` says that the command's first word is meant as a program, as after `--no-python`.
     """
     first = translation.run[0]
     file = translation.workdir / first
-    if first.endswith(".py") and not translation.execute and _is_file(file):
+    if first.endswith(".py") and not translation.is_executable and _is_file(file):
         return  # the ordinary case, which runs inside the rank
 
     installed = None if "/" in first or _is_file(file) else _find_installed(first, translation)
@@ -138,10 +138,10 @@ def _resolve_python_program(translation: Translation, installed: Path | None, in
     if installed:
         translation.run[0] = str(installed)
 
-    # `follows_path` says that the command must act as in the user's shell. If pipx or `uv tool` has installed zrun
+    # `uses_shell_path` says that the command must act as in the user's shell. If pipx or `uv tool` has installed zrun
     # apart from the user's packages, zrun's own Python is no substitute for the shebang's.
-    needs_users_python = translation.follows_path and is_installed_apart()
-    obeys_shebang = installed or translation.execute or needs_users_python
+    needs_users_python = translation.uses_shell_path and is_installed_apart()
+    obeys_shebang = installed or translation.is_executable or needs_users_python
     # The folder is "." for a bare `python3`. Neither that nor the Python of zrun's environment needs a setting.
     names_other_python = str(Path(interpreter).parent) not in (".", *training_folders())
     if obeys_shebang and names_other_python:
@@ -155,13 +155,13 @@ def _resolve_other_program(translation: Translation, installed: Path | None, hea
     # A wrapper such as `uv run` has become the job's `setup`, which may put the program on PATH only later.
     may_be_installed = installed is not None or "setup" in translation.settings
     if translation.once_per_node and may_be_installed:
-        translation.execute = True
-    if installed and not (is_shell or translation.execute):
+        translation.is_executable = True
+    if installed and not (is_shell or translation.is_executable):
         # It may be an unknown launcher, which must not run once per rank. So the user has to set `launcher: exec`.
         return
 
     is_script_or_binary = first.endswith(".sh") or re.match(r"#!.*sh\b|\x7fELF", head)
-    if translation.execute or is_shell or is_script_or_binary:
+    if translation.is_executable or is_shell or is_script_or_binary:
         translation.set("launcher", "exec", quoted(first))
         _check_nested_launcher(translation, _script_of_shell(translation) if is_shell else head)
 
@@ -198,7 +198,7 @@ def _find_installed(name: str, translation: Translation) -> Path | None:
 
     # PATH wins if the command must act as in the user's shell, or if neither the job nor zrun's own installation
     # tells where the user's environment is.
-    if translation.follows_path or (is_installed_apart() and not has_python_path):
+    if translation.uses_shell_path or (is_installed_apart() and not has_python_path):
         on_path = shutil.which(name, path=search_path)
         if on_path and Path(on_path).parent.name != "shims":  # such a folder, as of pyenv, holds only wrappers
             program = on_path

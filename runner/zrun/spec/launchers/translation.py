@@ -36,11 +36,11 @@ class Translation:
     environment: Mapping[str, str]
     python: str = ""
     """The job's interpreter; empty for zrun's own."""
-    execute: bool = False
+    is_executable: bool = False
     """`run` is a program, not a Python script."""
     once_per_node: bool = False
     """`run` runs as it is, so a launcher is left in it."""
-    follows_path: bool = False
+    uses_shell_path: bool = False
     """Programs are those that the user's shell would run, even if zrun's own environment has others."""
     names_launcher: bool = False
     """`run` is a launcher, or a shell script that calls one."""
@@ -62,7 +62,7 @@ class Translation:
         if module and no_python:
             raise Wrong("--module and --no-python exclude each other", "keep one of the two")
         self.run = [*(["-m"] if module else []), words[0], *extra, *words[1:]]
-        self.execute |= no_python
+        self.is_executable |= no_python
 
     def read_head(self, name: str | Path) -> str:
         """Return the start of a file in the working directory, or nothing if it is not readable."""
@@ -72,7 +72,7 @@ class Translation:
         with file.open(encoding="utf-8", errors="replace") as text:
             return text.read(1 << 16)
 
-    def ignore(self, option: str, reason: str) -> None:
+    def note_ignored_option(self, option: str, reason: str) -> None:
         self.notices.append(f"ignoring {option}: {reason}")
 
 

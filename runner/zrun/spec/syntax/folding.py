@@ -9,7 +9,7 @@ import re
 from zrun.spec.syntax.shell_tokens import TOKEN
 
 
-def unfold(value: str, source: str) -> str:
+def restore_line_breaks(value: str, source: str) -> str:
     """Restore the line breaks that YAML folded into spaces, where they matter: after a backslash or a comment.
 
     Args:

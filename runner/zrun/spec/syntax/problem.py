@@ -101,21 +101,21 @@ class Problems:
     paths: tuple[str, ...] = ()
     """The dotted names of all fields, for suggestions."""
     found: list[Problem] = field(default_factory=list)
-    more: int = 0
+    omitted_count: int = 0
     """The number of errors beyond MOST."""
 
     def add(self, span: Span, message: str, *, expected: str = "", suggestion: str = "") -> None:
-        if self.full:
-            self.more += 1
+        if self.is_at_display_limit:
+            self.omitted_count += 1
         else:
             self.found.append(Problem(span, message, expected, suggestion))
 
     @property
     def count(self) -> int:
-        return len(self.found) + self.more
+        return len(self.found) + self.omitted_count
 
     @property
-    def full(self) -> bool:
+    def is_at_display_limit(self) -> bool:
         """Whether the display limit has been reached, so that validation can stop."""
         return len(self.found) >= MOST
 
@@ -123,7 +123,7 @@ class Problems:
         """Format the errors in file order, followed by errors in options."""
         ordered = sorted(self.found, key=lambda problem: (not problem.span.source.is_file, problem.span.start))
         texts = tuple(problem.render() for problem in ordered)
-        return (*texts, f"... and {self.more} more") if self.more else texts
+        return (*texts, f"... and {self.omitted_count} more") if self.omitted_count else texts
 
 
 class Wrong(Exception):  # noqa: N818 - invalid user input, converted to a Problem

@@ -1,7 +1,7 @@
 """Decides when the agent collects the ranks' stacks for an incident, and how long that may take.
 
 The coordinator's order names an incident, for which the agent then takes the stacks while the ranks still live.
-`state.collecting` is the number of that incident, or 0, and `state.collected` that of the last finished one.
+`state.collecting_incident` is the number of that incident, or 0, and `state.last_collected_incident` that of the last finished one.
 """
 
 from typing import Final
@@ -17,19 +17,19 @@ COLLECT_BEFORE_KILL_S: Final = 0.8
 
 def drive_collect(state: NodeState) -> None:
     """Give up a collection that is out of time, and begin one for a newer incident that the order names."""
-    if state.collecting and state.now >= state.collect_until:
-        collect_ended(state, e.CollectEnded(state.collecting))
+    if state.collecting_incident and state.now >= state.collect_until:
+        collect_ended(state, e.CollectEnded(state.collecting_incident))
     incident = state.order.collect if state.order else 0
-    if incident > max(state.collected, state.collecting):
-        state.collecting = incident
+    if incident > max(state.last_collected_incident, state.collecting_incident):
+        state.collecting_incident = incident
         state.collect_shortened = False
         state.collect_until = state.now + COLLECT_LIMIT_S
-        state.out.append(Collect(incident, f"evidence for incident {incident}"))
+        state.pending_actions.append(Collect(incident, f"evidence for incident {incident}"))
 
 
 def shorten_collection(state: NodeState) -> None:
     """Leave a running collection only a moment, because the ranks' kill is waiting for it."""
-    if state.collecting and not state.collect_shortened:
+    if state.collecting_incident and not state.collect_shortened:
         state.collect_shortened = True
         state.collect_until = min(state.collect_until, state.now + COLLECT_BEFORE_KILL_S)
 
@@ -38,15 +38,15 @@ def collect_ended(state: NodeState, event: e.CollectEnded) -> None:
     """Store what each rank's stack has shown, and mark the collection as done."""
     incident = event.incident
     for rank, worker in state.record.ranks.items():
-        worker.where = event.places.get(rank, worker.where)
-        worker.loader_where = event.loader_places.get(rank)
-        worker.in_save = rank in event.saving
-        if rank in event.places:
-            worker.call = event.calls.get(rank)
-            worker.working = rank in event.working
+        worker.where = event.user_lines.get(rank, worker.where)
+        worker.loader_where = event.loader_lines.get(rank)
+        worker.in_save = rank in event.saving_ranks
+        if rank in event.user_lines:
+            worker.library_call = event.calls.get(rank)
+            worker.working = rank in event.working_ranks
     # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
     if incident == 0:
         state.record.linger_dump_done = True
-    elif incident == state.collecting:
-        state.collected = incident
-        state.collecting = 0
+    elif incident == state.collecting_incident:
+        state.last_collected_incident = incident
+        state.collecting_incident = 0

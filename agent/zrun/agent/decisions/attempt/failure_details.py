@@ -21,7 +21,7 @@ def build_failure(
 ) -> Failure:
     """Fill each field from the error report, which may be empty, or else from the heartbeat and the exit.
 
-    `worker.after` has what the agent found out just after the exit, such as the stack of a fatal signal.
+    `worker.post_mortem` has what the agent found out just after the exit, such as the stack of a fatal signal.
     """
     heartbeat = worker.heartbeat
     collective = None
@@ -29,7 +29,7 @@ def build_failure(
     phase = None
     if heartbeat is not None:
         if heartbeat.in_collective or heartbeat.device_stalled:
-            collective = f"{heartbeat.coll_op} #{heartbeat.coll_seq}"
+            collective = f"{heartbeat.coll_op} #{heartbeat.collectives_entered}"
         if heartbeat.batch is not None:
             batch = str(heartbeat.batch)
         phase = heartbeat.phase_name or heartbeat.phase.label
@@ -54,7 +54,7 @@ def build_failure(
         exception=report.get("exception"),
         message=report.get("message") or message,
         where=where,
-        traceback=report.get("traceback") or worker.after.stack or None,
+        traceback=report.get("traceback") or worker.post_mortem.stack or None,
         step=report.get("step") or (heartbeat.step if heartbeat and heartbeat.step else None),
         batch=report.get("batch") or batch,
         phase=report.get("phase") or phase,
@@ -62,16 +62,16 @@ def build_failure(
         pid=worker.pid or None,
         noticed=related_exception,
         last_lines=shorten_strings(worker.last_lines[-50:], LONGEST_LINE),
-        peak_rss_bytes=worker.after.peak_rss_bytes or None,
-        memory_limit_bytes=worker.after.memory_limit_bytes or None,
-        held_bytes=worker.after.held_bytes,
-        full_disks=list(report.get("full_disks") or worker.after.full_disks),
+        peak_rss_bytes=worker.post_mortem.peak_rss_bytes or None,
+        memory_limit_bytes=worker.post_mortem.memory_limit_bytes or None,
+        held_bytes=worker.post_mortem.held_bytes,
+        full_disks=list(report.get("full_disks") or worker.post_mortem.full_disks),
         code=str(report.get("code") or ""),
         failed_ranks=list(report.get("failed_ranks") or []),
         changed_keys=list(report.get("changed_keys") or []),
         device_step=report.get("device_step"),
         # Within a step, this would always be the step before, and so is left out.
-        completed_step=(heartbeat.completed or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
+        completed_step=(heartbeat.completed_step or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         after_step=report.get("after_step"),
         in_first_step=bool(report.get("in_first_step")),
         sample=report.get("sample"),
@@ -109,15 +109,15 @@ def _describe_related_exception(worker: WorkerRecord, report: RankEvent) -> str 
     """
     if report:
         # The reported exception is still in an except clause, from which the script might have continued.
-        if worker.catching and report is worker.candidate:
+        if worker.is_in_except_clause and report is worker.in_flight_error:
             return _describe_exception("was still handling", report)
         return None
 
-    if (thread_error := worker.if_current_step(worker.thread)) is not None:
+    if (thread_error := worker.if_current_step(worker.thread_error)) is not None:
         return _describe_exception(f"had lost its thread {thread_error.get('thread') or '(unnamed)'} to", thread_error)
-    if killed_in_handler(worker) and (handled := worker.fresh_candidate()) is not None:
+    if killed_in_handler(worker) and (handled := worker.current_in_flight_error()) is not None:
         return _describe_exception("was still handling", handled)
-    if (caught := worker.if_current_step(worker.caught)) is not None:
+    if (caught := worker.if_current_step(worker.caught_error)) is not None:
         return _describe_exception("had caught", caught)
     return None
 
@@ -133,8 +133,8 @@ def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) 
     `uses_stack` means that the failure's line comes from the rank's latest stack, whose details then apply too.
     """
     measurements = report.get("measurements", Measurements()).copy()
-    if uses_stack and worker.call:
-        measurements["inside"] = worker.call
+    if uses_stack and worker.library_call:
+        measurements["inside"] = worker.library_call
     if uses_stack and worker.working:
         measurements["working"] = True
     if worker.own_timeout is not None:
@@ -150,9 +150,9 @@ def _correct_blamed_data(failure: Failure, worker: WorkerRecord, report: RankEve
     # Every rank raises for a bad loss, even if another rank's samples have caused it.
     if failure.code == ErrorCode.BAD_LOSS:
         failure = replace(failure, data=None)
-    failure = _locate_device_error(failure, worker.synchronized)
+    failure = _locate_device_error(failure, worker.last_gpu_sync)
     # If a leak has used up a resource, such as memory or open files, that takes the blame instead of the data.
-    failure = blame_growth(failure, report.get("shortages") or worker.after.shortages)
+    failure = blame_growth(failure, report.get("shortages") or worker.post_mortem.shortages)
 
     # A GPU's error may stem from an earlier batch. But allocation is synchronous, so for out-of-memory it is this one.
     if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM:

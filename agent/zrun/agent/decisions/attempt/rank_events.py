@@ -11,7 +11,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.first_steps import FIELDS
 from zrun.core.ipc.heartbeat import StopKind
-from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_news, parse_bad_loss, with_course
+from zrun.wire.metrics import BadLoss, HealthySave, LossCourse, is_worth_reporting, parse_bad_loss, with_course
 from zrun.wire.report import MAX_FILES, CheckpointInfo, Protection, ScriptSave
 from zrun.wire.risks import parse_risk, should_add
 
@@ -32,20 +32,20 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
     match note.get("kind"):
         case RankEventKind.ERROR_REPORT:
             worker.record_error(note, now)
-        # An exception in flight, the `candidate`, is LEAVING once nothing can catch it. It is CAUGHT while an
+        # An exception in flight, the `in_flight_error`, is LEAVING once nothing can catch it. It is CAUGHT while an
         # except clause runs, and HANDLED once the script has gone on.
-        case RankEventKind.LEAVING if worker.candidate is not None and worker.leaving_at is None:
-            worker.leaving_at = now
-            worker.catching = False
+        case RankEventKind.LEAVING if worker.in_flight_error is not None and worker.known_uncaught_at is None:
+            worker.known_uncaught_at = now
+            worker.is_in_except_clause = False
         case RankEventKind.CAUGHT:
-            worker.leaving_at = None
-            worker.catching = True
+            worker.known_uncaught_at = None
+            worker.is_in_except_clause = True
         case RankEventKind.HANDLED:
-            worker.handled()
+            worker.mark_error_caught()
         case RankEventKind.SYNCHRONIZED:
-            worker.synchronized = note
+            worker.last_gpu_sync = note
         case RankEventKind.THREAD_ENDED:
-            worker.thread = note
+            worker.thread_error = note
 
         # Resumes and saves
         case RankEventKind.SESSION:
@@ -64,7 +64,7 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
         case RankEventKind.PRUNED:
             _take_pruned(record, note)
         case RankEventKind.DISPOSABLE:
-            record.disposable = [int(step) for step in note.get("pruned") or []]
+            record.disposable_steps = [int(step) for step in note.get("pruned") or []]
         case RankEventKind.SAVE_FAILED:
             details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
             record.save_failures = [*record.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
@@ -72,29 +72,29 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
 
         # The script's end, snapshots and stops
         case RankEventKind.FINISHED if not note.get("exit_code"):
-            worker.over_unix = float(note["at"])
-            if worker.candidate is not None:
-                worker.handled()  # the script finished before the watcher saw the exception handled
+            worker.script_finished_unix = float(note["at"])
+            if worker.in_flight_error is not None:
+                worker.mark_error_caught()  # the script finished before the watcher saw the exception handled
         case RankEventKind.HOLDS | RankEventKind.HELD:
             worker.record_snapshot_event(note)
         case RankEventKind.STOPPED_AT:
-            worker.stopped_at = int(cast("int", note["step"]))
+            worker.stopped_at_step = int(cast("int", note["step"]))
 
         # What the script has set up: process groups, parts of the model, sockets and files
         case RankEventKind.GROUP:
             _take_process_group(record, worker, note)
         case RankEventKind.PIPELINE_STAGE:
-            worker.stages.add(int(note.get("index") or 0))
+            worker.pipeline_stages.add(int(note.get("index") or 0))
         case RankEventKind.SHARDED_MODULE:
             worker.sharded_modules[int(note.get("index") or 0)] = str(note.get("name"))
         case RankEventKind.BOUND:
-            worker.bound = [*worker.bound, int(note.get("inode") or 0)][-MAX_FILES:]
+            worker.bound_socket_inodes = [*worker.bound_socket_inodes, int(note.get("inode") or 0)][-MAX_FILES:]
         case RankEventKind.APPENDS:
             _take_append(record, note)
 
         # Measurements and warnings
         case RankEventKind.MEASURED:
-            worker.measured = {name: note.get(name) for name in FIELDS}
+            worker.step_measurements = {name: note.get(name) for name in FIELDS}
         case RankEventKind.RESUME_RISK if should_add(risk := parse_risk(note), record.resume_risks):
             record.resume_risks = [*record.resume_risks, risk]
         case RankEventKind.BAD_LOSS:
@@ -124,7 +124,7 @@ def _take_process_group(record: AttemptRecord, worker: WorkerRecord, note: RankE
 
 def _take_bad_loss(record: AttemptRecord, loss: BadLoss) -> None:
     """Keep the attempt's first bad loss and its latest."""
-    if is_news(loss, record.bad_losses[-1] if record.bad_losses else None):
+    if is_worth_reporting(loss, record.bad_losses[-1] if record.bad_losses else None):
         record.bad_losses = [*record.bad_losses[:1], loss]
 
 
@@ -137,9 +137,9 @@ def _take_loss_course(record: AttemptRecord, course: LossCourse) -> None:
 def _take_append(record: AttemptRecord, note: RankEvent) -> None:
     path = str(note.get("path"))
     if note.get("emptied"):
-        record.appended[path] = None
-    elif len(record.appended) < MAX_FILES:
-        record.appended.setdefault(path, int(note.get("size") or 0))
+        record.sizes_before_append[path] = None
+    elif len(record.sizes_before_append) < MAX_FILES:
+        record.sizes_before_append.setdefault(path, int(note.get("size") or 0))
 
 
 def _take_timeout(record: AttemptRecord, seconds: float) -> None:
@@ -154,7 +154,7 @@ def _take_resume(record: AttemptRecord, note: RankEvent) -> None:
         record.resumed_step = int(note.get("resumed_step") or 0)
         record.resumed_from = note.get("checkpoint")
         record.resumed_tier = str(note.get("tier") or "")
-        record.skipped = [
+        record.skipped_saves = [
             {"path": str(save.get("path")), "reason": str(save.get("reason"))} for save in note.get("skipped") or []
         ]
     record.total_steps = int(note.get("total_steps") or record.total_steps)
@@ -193,7 +193,9 @@ def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
 
 def _take_pruned(record: AttemptRecord, note: RankEvent) -> None:
     deleted_steps = [int(old) for old in note.get("pruned") or []]
-    record.pruned = [*(old for old in record.pruned if old not in deleted_steps), *deleted_steps][-MAX_PRUNED:]
+    record.pruned_steps = [*(old for old in record.pruned_steps if old not in deleted_steps), *deleted_steps][
+        -MAX_PRUNED:
+    ]
     record.checkpoints = [info for info in record.checkpoints if info.step not in deleted_steps]
 
 
@@ -209,7 +211,7 @@ def _take_checkpoint(record: AttemptRecord, note: RankEvent) -> None:
     )
     _take_pruned(record, note)
     # After a resume from an older checkpoint, a step whose checkpoint was deleted may be saved again.
-    record.pruned = [old for old in record.pruned if old != step]
+    record.pruned_steps = [old for old in record.pruned_steps if old != step]
     record.checkpoints = [*(info for info in record.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
     _end_save(record, step)
 
@@ -219,7 +221,7 @@ def _end_save(record: AttemptRecord, step: int, *, saved: bool = True) -> None:
 
     A failed save closes it too, so that the next request can be served.
     """
-    ask = record.ask
+    ask = record.stop_proposal
     if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
-        record.saved_at = step if saved else record.saved_at
+        record.saved_at_step = step if saved else record.saved_at_step
         record.saving = False

@@ -26,22 +26,26 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
         return None
 
     report = _error_to_blame(worker, job_failing=job_failing)
-    # A rank that has `lingered` had finished its script, and only its process failed to exit cleanly.
-    if report is not None and _precedes_signal(worker, float(report.get("at") or 0.0)) and not worker.lingered:
+    # A rank that has `died_after_success` had finished its script, and only its process failed to exit cleanly.
+    if (
+        report is not None
+        and _precedes_signal(worker, float(report.get("at") or 0.0))
+        and not worker.died_after_success
+    ):
         return build_failure(worker, node, _classify_report(report, worker), float(report["at"]), report, None)
 
-    if worker.early:
-        at = worker.left_unix or worker.over_unix or worker.ended_unix
+    if worker.exited_early:
+        at = worker.left_unix or worker.script_finished_unix or worker.ended_unix
         return build_failure(
             worker, node, FailureKind.EARLY, at, {}, "exited with code 0 before the other ranks finished"
         )
-    if worker.lingered and worker.in_save and ended_by_us(worker):
+    if worker.died_after_success and worker.in_save and ended_by_us(worker):
         reason = "its last save had stalled and is incomplete: zrun ended the process"
         return build_failure(
             worker, node, FailureKind.HUNG, worker.ended_unix, {"code": ErrorCode.SAVE_CUT_OFF}, reason
         )
 
-    if worker.alive or worker.lingered:
+    if worker.alive or worker.died_after_success:
         return None
     kind, message = _classify_exit(worker, why)
     return None if kind is None else build_failure(worker, node, kind, worker.ended_unix, {}, message)
@@ -52,14 +56,14 @@ def _error_to_blame(worker: WorkerRecord, *, job_failing: bool) -> RankEvent | N
     # An exception in flight might yet be caught. It counts only once the job is failing or the process has died.
     in_flight = None
     if (job_failing or not worker.alive) and not killed_in_handler(worker):
-        in_flight = worker.fresh_candidate()
+        in_flight = worker.current_in_flight_error()
     return worker.error_report or in_flight or _thread_error(worker)
 
 
 def _thread_error(worker: WorkerRecord) -> RankEvent | None:
     """Return a background thread's exception if the process then failed by itself, not by an external signal."""
     failed_by_itself = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
-    event = worker.if_current_step(worker.thread) if failed_by_itself else None
+    event = worker.if_current_step(worker.thread_error) if failed_by_itself else None
     # The thread's report says nothing about the exit code of the process.
     return None if event is None else {**event, "exit_code": None}
 
@@ -86,8 +90,8 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
     if worker.oom:
         whom = "" if worker.signal else "a child process was "
         return FailureKind.OOM, f"{whom}killed by the kernel: out of memory"
-    if worker.signal is not None and worker.notice:
-        return FailureKind.PREEMPTED, worker.notice
+    if worker.signal is not None and worker.eviction_notice:
+        return FailureKind.PREEMPTED, worker.eviction_notice
     if worker.signal is not None:
         return FailureKind.SIGNALED, f"killed by {worker.signal}, not by zrun"
     if worker.exit_code is None:

@@ -41,23 +41,23 @@ class AttemptRecord:
     """Whether checkpoint.dir was verified to be shared. Single-node attempts skip the check."""
     gpus_awaited: bool = False
     gpus_ready: bool = False
-    launches: int = 0
-    torchrun: bool = False
+    launch_count: int = 0
+    is_torchrun_running: bool = False
     """Whether torchrun was requested and is not known to have exited."""
     port: int = 0
     """The store's port, if this node hosts it for other nodes."""
     relaunching: bool = False
     """Whether a relaunch is waiting for the processes that use an outdated port to be killed."""
-    lost_launch: Failure | None = None
-    """A launch that could not reach the store. It becomes a failure at `lost_until` unless the port changes."""
-    lost_until: float = 0.0
+    pending_launch_failure: Failure | None = None
+    """A launch that could not reach the store. It becomes a failure at `launch_failure_deadline` unless the port changes."""
+    launch_failure_deadline: float = 0.0
 
     # Failures
     node_failure: Failure | None = None
     """A failure of the node, launch or setup rather than of a rank."""
-    cut_off: str = ""
+    partition_reason: str = ""
     """The reason, if this node stopped the attempt because of a partition."""
-    notice: str = ""
+    eviction_notice: str = ""
     """The scheduler's eviction notice, if any."""
     failed_at: float | None = None
 
@@ -66,29 +66,29 @@ class AttemptRecord:
     """How the ranks are being stopped: by a save, SIGTERM or SIGKILL. They have until `ending_until` for it."""
     ending_since: float = 0.0
     ending_until: float = 0.0
-    termed_at: float | None = None
+    term_signal_sent_at: float | None = None
     """When the ranks got the signal to end. They are killed at `kill_at`."""
     kill_at: float = 0.0
-    killing: bool = False
+    is_kill_pending: bool = False
     """Whether the shim has been asked to kill the job's processes, and has not finished yet."""
-    swept: bool = False
+    is_cleanup_done: bool = False
     """Whether that cleanup has finished."""
     linger_dump_requested: bool = False
     """Whether stacks were requested of processes that stay alive after their script has finished."""
     linger_dump_done: bool = False
 
     # Requests to stop or save at a common step
-    ask: StopProposal | None = None
+    stop_proposal: StopProposal | None = None
     """The latest request to stop or save. The ranks read it from the *control block* in their heartbeat block."""
     sequence: int = 0
     """The number of that request, by which the ranks acknowledge it."""
     saving: bool = False
     """Whether a requested save is under way."""
-    common: CommonAnswer | None = None
+    common_step_answer: CommonAnswer | None = None
     """This node's latest reply in the negotiation of a common step."""
-    common_taken: int = 0
+    applied_proposal_sequence: int = 0
     """The sequence number of the proposal that is in the control blocks."""
-    saved_at: int | None = None
+    saved_at_step: int | None = None
     """The step, not a time, of the latest requested save."""
 
     # What the ranks have reported about their resume
@@ -100,15 +100,15 @@ class AttemptRecord:
     """Whether every check has found the restored weights equal to the saved ones; None before the first check."""
     resume_agreed: set[str] = field(default_factory=set)
     """The other parts of the state, "optimizer" or "data", that a rank has found equal to the save."""
-    skipped: list[dict[str, str]] = field(default_factory=list)
+    skipped_saves: list[dict[str, str]] = field(default_factory=list)
     """The `path` and `reason` of each save that the resume has passed over."""
 
     # What they have reported about their training and its saves
     total_steps: int = 0
     checkpoints: list[CheckpointInfo] = field(default_factory=list)
-    pruned: list[int] = field(default_factory=list)
+    pruned_steps: list[int] = field(default_factory=list)
     """The steps of the checkpoints that were deleted."""
-    disposable: list[int] = field(default_factory=list)
+    disposable_steps: list[int] = field(default_factory=list)
     """The steps of the checkpoints to delete if the job succeeds."""
     script_save: ScriptSave | None = None
     protection: Protection | None = None
@@ -116,7 +116,7 @@ class AttemptRecord:
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     resume_risks: list[ResumeRisk] = field(default_factory=list)
     bad_losses: list[BadLoss] = field(default_factory=list)
-    appended: dict[str, int | None] = field(default_factory=dict)
+    sizes_before_append: dict[str, int | None] = field(default_factory=dict)
     """The size of each data file when a rank first opened it for appending; None if a rank had emptied it."""
     warnings: list[str] = field(default_factory=list)
 
@@ -149,7 +149,7 @@ class AttemptRecord:
         return self.workers.setdefault(rank, WorkerRecord(rank))
 
     @property
-    def living(self) -> list[WorkerRecord]:
+    def living_workers(self) -> list[WorkerRecord]:
         """Ranks with a process."""
         return [worker for worker in self.workers.values() if worker.alive and worker.pid]
 
@@ -165,16 +165,16 @@ class AttemptRecord:
     @property
     def all_ended(self) -> bool:
         """Whether all ranks have exited, including when torchrun exited before starting them all."""
-        if not self.launches or self.living or self.relaunching or self.lost_launch is not None:
+        if not self.launch_count or self.living_workers or self.relaunching or self.pending_launch_failure is not None:
             return False
-        if not self.torchrun:
+        if not self.is_torchrun_running:
             return True
         return bool(self.workers) and not any(worker.alive for worker in self.workers.values())
 
     @property
-    def stopped_at(self) -> int | None:
+    def stopped_at_step(self) -> int | None:
         """The common step at which every rank obeyed a stop request."""
-        steps = {worker.stopped_at for worker in self.workers.values()}
+        steps = {worker.stopped_at_step for worker in self.workers.values()}
         return steps.pop() if len(steps) == 1 else None
 
     def next_sequence(self) -> int:
@@ -200,37 +200,37 @@ class AttemptRecord:
         if event.exit_code is None and event.signal is None and Flag.FINISHED in worker.flags:
             worker.exit_code = 0  # the sandbox hides exit statuses, but the rank itself reported success
         worker.last_lines = event.last_lines
-        worker.notice = self.notice
-        worker.after = event.after
-        worker.where = event.after.where or worker.where
+        worker.eviction_notice = self.eviction_notice
+        worker.post_mortem = event.post_mortem
+        worker.where = event.post_mortem.where or worker.where
 
         has_script_and_threads_ended = Flag.FINISHED | Flag.THREADS_JOINED in worker.flags
         if event.signal in _CRASH_SIGNALS and has_script_and_threads_ended and worker.signalled_unix is None:
             # C++ libraries may abort during interpreter teardown, when the script's work is already done.
-            # `lingered` makes the rank count as successful, whatever its exit status.
-            worker.lingered = True
+            # `died_after_success` makes the rank count as successful, whatever its exit status.
+            worker.died_after_success = True
             self.warn(f"rank {event.rank}: {event.signal} during interpreter teardown, after the script had succeeded")
 
     def record_notice(self, text: str) -> None:
         """Record an eviction notice. It applies to ranks killed by an external signal before or after it."""
-        self.notice = text
+        self.eviction_notice = text
         for worker in self.workers.values():
-            worker.notice = text
+            worker.eviction_notice = text
 
     # Ranks that the script has started itself
     #
-    # Normally `workers`, `ranks` and `accountable` are the same processes. But if the script calls mp.spawn, say, then
+    # Normally `workers`, `ranks` and `accountable_workers` are the same processes. But if the script calls mp.spawn, say, then
     # `workers` has only the script, which zrun has launched. The real ranks are the *members* of the script's group.
 
     @property
-    def spawned(self) -> SpawnedGroup | None:
+    def reported_group(self) -> SpawnedGroup | None:
         """The group that takes the script's place in the reports."""
         return choose_group(self.groups) if self.groups and len(self.workers) == 1 else None
 
     @property
     def ranks(self) -> dict[int, WorkerRecord]:
         """The processes that are reported as the ranks."""
-        group = self.spawned
+        group = self.reported_group
         return self.workers if group is None else group.members
 
     @property
@@ -242,9 +242,9 @@ class AttemptRecord:
         return [child for group in self.groups for child in group.children if child.alive]
 
     @property
-    def accountable(self) -> dict[int, WorkerRecord]:
+    def accountable_workers(self) -> dict[int, WorkerRecord]:
         """The processes whose failures are the attempt's: the members of a failed group, or else the `workers`."""
-        group = self.spawned
+        group = self.reported_group
         if group is None or not group.has_failed:
             return self.workers
         return {rank: member for rank, member in group.members.items() if group.is_accountable(member)}
@@ -255,7 +255,7 @@ class AttemptRecord:
 
     def group_number(self, rendezvous: str, size: int, rank: int) -> int:
         """Return the number of the group that awaits this rank, or else that of a new one."""
-        awaiting = (group.number for group in self.groups if group.awaits(rendezvous, size, rank))
+        awaiting = (group.number for group in self.groups if group.has_slot_for(rendezvous, size, rank))
         return next(awaiting, self.group_count + 1)
 
     def add_member(self, event: MemberJoined, now: float) -> None:

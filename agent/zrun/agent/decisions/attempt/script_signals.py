@@ -21,9 +21,9 @@ _PAUSING_SIGNALS: Final = frozenset({"SIGSTOP", "SIGTSTP"})
 class ScriptSignals:
     """The signals that zrun has seen the script send, as with `os.kill`."""
 
-    ending: set[str] = field(default_factory=set)
+    ending_signals: set[str] = field(default_factory=set)
     """Those of ENDING_SIGNALS that it has sent to a child. If there are any, it is ending the group."""
-    other: set[str] = field(default_factory=set)
+    other_signals: set[str] = field(default_factory=set)
     """The signals that the script has probably sent as messages, or to other processes."""
     self_senders: set[int] = field(default_factory=set)
     """The ranks that have sent a signal to themselves."""
@@ -44,10 +44,10 @@ class ScriptSignals:
         elif member is not None and pid == member.pid:
             self.self_senders.add(member.rank)
         elif pid in (child.pid for child in children):
-            signals = self.ending if name in ENDING_SIGNALS else self.other
+            signals = self.ending_signals if name in ENDING_SIGNALS else self.other_signals
             signals.add(name)
         elif not pid:
-            self.other.add(name)
+            self.other_signals.add(name)
 
     def explain_death_by(self, name: str) -> bool:
         """Whether the script has probably caused a child's death by this signal.
@@ -55,14 +55,16 @@ class ScriptSignals:
         Suppose that the script sends SIGTERM to rank 1. Deaths by SIGTERM are then its doing. So is a SIGABRT of rank
         2, which may crash on losing its peer. But SIGKILL is never such a crash, so it must have come from outside.
         """
-        was_sent = name in self.ending | self.other
-        return was_sent or (bool(self.ending) and name != "SIGKILL")
+        was_sent = name in self.ending_signals | self.other_signals
+        return was_sent or (bool(self.ending_signals) and name != "SIGKILL")
 
     def is_paused(self, member: WorkerRecord) -> bool:
         """A later heartbeat shows that the rank has continued, even if zrun has not seen the signal for that."""
         if member.rank not in self.paused_at:
             return False
-        return member.heartbeat is None or member.heartbeat.beat_at < self.paused_at[member.rank] + _STOPS_WITHIN_S
+        return (
+            member.heartbeat is None or member.heartbeat.watcher_ran_at < self.paused_at[member.rank] + _STOPS_WITHIN_S
+        )
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from zrun.agent.decisions.attempt.rank_failure import failure_of
 from zrun.agent.decisions.spawned import SpawnedGroup
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.wire.report import Doing
 
 
@@ -40,7 +40,7 @@ def _fails_by_itself(state: NodeState, group: SpawnedGroup) -> bool:
 
     Any other problem is left to the script, which may expect and handle it. Under `--observe`, these two are as well.
     """
-    if state.observing:
+    if state.is_observe_only:
         return False
     return any(map(group.was_killed_in_training, group.children)) or group.is_stranded(state.now)
 
@@ -50,11 +50,11 @@ def _explains_script_failure(state: NodeState, group: SpawnedGroup) -> bool:
     script_failure = failure_of(group.script, state.node, job_failing=False, why="")
     if script_failure is None:
         return False
-    if group is not state.record.spawned:
+    if group is not state.record.reported_group:
         return False  # the node reports the ranks of only that group, so no other can take the blame
 
     # The script is the group's rank 0, and has failed after another rank, or while the group was still running.
-    if group.includes_script and (group.casualties or group.active):
+    if group.includes_script and (group.failed_children or group.active_members):
         return True
     # zrun has ended the script, as after a hang. The group is involved if zrun has signalled one of its ranks too.
     if script_failure.kind is FailureKind.ENDED_BY_US:
@@ -66,16 +66,16 @@ def _explains_script_failure(state: NodeState, group: SpawnedGroup) -> bool:
     if (group.script.error_report or {}).get("code"):
         return False
     # The script has raised or exited, as when mp.spawn passes a child's error on.
-    return bool(group.casualties)
+    return bool(group.failed_children)
 
 
 def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
     """Warn of the first rank that failed in a group whose script has carried on regardless."""
-    failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.casualties]
+    failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.failed_children]
     # A death by signal sorts before any exception, because the peers' exceptions usually follow from it.
     first = min(filter(None, failures), key=lambda failure: (failure.signal is None, failure.at), default=None)
     # If the script has ended some ranks itself, the others' errors about a lost peer (ECHO) are to be expected.
-    if first is None or (group.signals.ending and weigh(first) is Weight.ECHO):
+    if first is None or (group.signals.ending_signals and root_cause_weight(first) is Weight.ECHO):
         return
     outcome = f"raised {first.exception} at {first.where}" if first.exception else f"died of {first.signal}"
     state.record.warn(f"rank {first.rank} {outcome}, and the script that had started it went on")

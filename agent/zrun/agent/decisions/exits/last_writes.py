@@ -23,22 +23,22 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     """Return until when the kill that `ending` orders must wait, or None if it need not."""
     # `keep` marks a kill after a fault, which another attempt may follow.
     is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
-    if not is_after_fault or state.record.killing:
+    if not is_after_fault or state.record.is_kill_pending:
         return None
 
     record = state.record
     # A rank that has raised gets more time for as long as it shows work, up to a limit.
     times = [
         min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
-        for worker in record.living
+        for worker in record.living_workers
         if worker.raised_at is not None
     ]
 
     # The kill also waits for snapshots that are under way, until `snapshot_until`. A save's time counts from there.
     save_deadline = (record.snapshot_until or state.now) + LONGEST_SAVE_S
-    for worker in (*record.living, *record.living_children):
+    for worker in (*record.living_workers, *record.living_children):
         heartbeat = worker.heartbeat
         # A save that waits for the other ranks in a collective cannot finish, so it gets no time.
         if heartbeat and Flag.SAVING in heartbeat.flags and not heartbeat.in_collective and not worker.raised_at:
-            times.append(min(heartbeat.beat_at + _SILENT_SAVE_S, save_deadline))
+            times.append(min(heartbeat.watcher_ran_at + _SILENT_SAVE_S, save_deadline))
     return max((at for at in times if state.now < at), default=None)

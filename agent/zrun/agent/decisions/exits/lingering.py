@@ -27,14 +27,14 @@ def drive_lingering(state: NodeState) -> None:
 def linger_at(state: NodeState) -> float | None:
     """Return when to kill processes that outlive their scripts: once none has shown work for the exit timeout."""
     record = state.record
-    if state.doing not in ACTIVE_STATES or record.killing or not record.living or not record.all_seen:
+    if state.doing not in ACTIVE_STATES or record.is_kill_pending or not record.living_workers or not record.all_seen:
         return None
     # Every script must have succeeded, whether its process is gone (`finished`) or not yet (only `finished_at`).
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
 
     idle_since = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
-    idle_since = max(idle_since, *(worker.worked_at for worker in record.living))
+    idle_since = max(idle_since, *(worker.worked_at for worker in record.living_workers))
     deadline = idle_since + state.exit_s
     awaits_stacks = record.linger_dump_requested and not record.linger_dump_done
     return deadline + EVIDENCE_S if awaits_stacks else deadline
@@ -45,7 +45,7 @@ def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
     record = state.record
     if state.now >= idle_since + EXIT_S:
         record.warn(
-            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living)} is "
+            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living_workers)} is "
             f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
         )
 
@@ -56,11 +56,11 @@ def _end_lingering(state: NodeState) -> None:
     if not record.linger_dump_requested:
         record.linger_dump_requested = True
         # 0 means that these stacks belong to no incident.
-        state.out.append(Collect(0, "the script finished but the process did not exit"))
+        state.pending_actions.append(Collect(0, "the script finished but the process did not exit"))
         return
 
-    for worker in record.living:
-        worker.lingered = True
+    for worker in record.living_workers:
+        worker.died_after_success = True
         record.warn(
             f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished, and showed no work; "
             "killed"

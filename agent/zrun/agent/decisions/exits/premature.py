@@ -14,7 +14,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 
 WINDOW_S: Final = 5.0
 """How long the other ranks get to end too, after one has exited with code 0."""
@@ -25,16 +25,16 @@ SLACK_S: Final = 0.25
 def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that exited with code 0 before the others, with the time at which that becomes a failure."""
     record = state.record
-    # `observing` means that the job runs under `--observe`, where an early exit is no failure by itself.
-    if state.doing not in ACTIVE_STATES or not record.living or not record.all_seen or state.observing:
+    # `is_observe_only` means that the job runs under `--observe`, where an early exit is no failure by itself.
+    if state.doing not in ACTIVE_STATES or not record.living_workers or not record.all_seen or state.is_observe_only:
         return []
-    if all(worker.finished_at is not None for worker in record.living):
+    if all(worker.finished_at is not None for worker in record.living_workers):
         return []  # the others have finished too and are only slow to exit
 
     times = [
-        (worker, premature_at(worker, record.living, state.exit_s))
+        (worker, premature_at(worker, record.living_workers, state.exit_s))
         for worker in record.workers.values()
-        if worker.ended_at is not None and worker.exit_code == 0 and not worker.early
+        if worker.ended_at is not None and worker.exit_code == 0 and not worker.exited_early
     ]
     return [(worker, at) for worker, at in times if at < math.inf]
 
@@ -76,18 +76,18 @@ def _others_train_on(ended: WorkerRecord, alive: list[WorkerRecord]) -> bool:
         # A rank without STOPS_AT_STEP shows step 101 as soon as it completes step 100, even if that is its last. So
         # only step 102 proves that it trains on.
         lead = 0 if Flag.STOPS_AT_STEP in ended.flags else 1
-        last_step = max(ended.heartbeat.completed + lead, ended.heartbeat.step)
+        last_step = max(ended.heartbeat.completed_step + lead, ended.heartbeat.step)
     return any(worker.heartbeat.step > last_step for worker in alive if worker.heartbeat is not None)
 
 
 def mark_premature_exits(state: NodeState) -> None:
     """After a failure, mark the ranks whose earlier exit with code 0 may have caused it."""
-    workers = list(state.record.accountable.values())
+    workers = list(state.record.accountable_workers.values())
     failures = state.failures(failing=False)
     if not failures:
         return
     for worker in workers:
-        worker.early = worker.early or was_needed(worker, workers, failures)
+        worker.exited_early = worker.exited_early or was_needed(worker, workers, failures)
 
 
 def was_needed(ended: WorkerRecord, workers: list[WorkerRecord], failures: list[Failure]) -> bool:
@@ -102,20 +102,20 @@ def was_needed(ended: WorkerRecord, workers: list[WorkerRecord], failures: list[
     if was_told_to_end or _all_steps_done(workers):
         return False
 
-    has_announced_exit = ended.over_unix is not None
+    has_announced_exit = ended.script_finished_unix is not None
     earliest_unix = exited_unix if has_announced_exit else exited_unix - SLACK_S
     # Rank -1 stands for the node itself. An ECHO is an error that only reports a lost peer.
     return any(
         failure.rank not in (-1, ended.rank)
         and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}
         and earliest_unix <= failure.at
-        and (failure.at <= exited_unix + WINDOW_S or weigh(failure) is Weight.ECHO)
+        and (failure.at <= exited_unix + WINDOW_S or root_cause_weight(failure) is Weight.ECHO)
         for failure in failures
     )
 
 
 def _all_steps_done(workers: list[WorkerRecord]) -> bool:
     return all(
-        worker.heartbeat is not None and worker.heartbeat.completed == worker.heartbeat.total_steps > 0
+        worker.heartbeat is not None and worker.heartbeat.completed_step == worker.heartbeat.total_steps > 0
         for worker in workers
     )

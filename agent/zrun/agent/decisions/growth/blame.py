@@ -1,6 +1,6 @@
 """Decides whether a leak can explain a failure, such as an out-of-memory error.
 
-It can if a *trend*, a window of steady growth, has `taken` a third of the *room* that was left of the limit when it
+It can if a *trend*, a window of steady growth, has `total_growth` a third of the *room* that was left of the limit when it
 began. The samples are in a Track, with the parallel lists `times`, `used` and `room`, whose indices are *points*.
 """
 
@@ -24,8 +24,8 @@ def growth_to_blame(history: LimitHistory, now: float, *, in_step: bool) -> Grow
 
     This needs less evidence than a warning, because the rank's error says what has run out.
     """
-    track = history.track
-    limit = history.latest.limit
+    track = history.total_track
+    limit = history.latest_reading.limit
     recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
     if not recent:
         return None
@@ -39,7 +39,7 @@ def growth_to_blame(history: LimitHistory, now: float, *, in_step: bool) -> Grow
 
     for trend in track.trends(last, _BLAME_PARTS, NO_GROWTH * limit):
         outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
-        if trend.taken >= BLAME_SHARE * trend.first_room and (outside_steps or spans_steps(track, trend)):
+        if trend.total_growth >= BLAME_SHARE * trend.initial_headroom and (outside_steps or spans_steps(track, trend)):
             # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
             unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
             growth = history.describe(trend, room, _BLAME_PARTS)

@@ -31,20 +31,20 @@ class LimitHistory:
     """The history of one limit: the total that counts against it, and each holder's share of that.
 
     A Track has the parallel lists `times`, `steps`, `used` and `room`, whose indices are called *points*. It finds
-    Trends, which are windows of steady growth from a point `first` to a point `last`. A rise from 20 to 60 GB under
-    a limit of 100 GB has a `first_room` of 80 GB, and has `taken` 40 GB.
+    Trends, which are windows of steady growth from a point `first_point` to a point `last_point`. A rise from 20 to 60 GB under
+    a limit of 100 GB has a `initial_headroom` of 80 GB, and has `total_growth` 40 GB.
     """
 
-    latest: Reading
+    latest_reading: Reading
     node: str
     pids: Mapping[Holder, int]
     """Each holder's largest process. The detector keeps this up to date."""
-    track: Track = field(default_factory=Track)
-    shares: dict[Holder, Track] = field(default_factory=dict)
+    total_track: Track = field(default_factory=Track)
+    tracks_by_holder: dict[Holder, Track] = field(default_factory=dict)
 
     def add(self, sample: Sample, reading: Reading) -> None:
-        self.latest = reading
-        track = self.track
+        self.latest_reading = reading
+        track = self.total_track
         # A track merges its points as they age, which would blur the growth that has led to the limit. So while the use
         # stays at the limit, no point is added, and only the time of the last one advances.
         is_stuck = len(track.times) > 2 and all(self.is_stuck_at_limit(point, reading.used) for point in (-2, -1))
@@ -52,22 +52,27 @@ class LimitHistory:
             track.times[-1] = sample.at
             return
         track.add(sample.at, sample.step, reading.used, reading.room)
-        for holder in {*self.shares, *reading.shares}:
+        for holder in {*self.tracks_by_holder, *reading.shares}:
             # A holder's share has no limit of its own, so its room is given as 0.
-            self.shares.setdefault(holder, Track()).add(sample.at, sample.step, reading.shares.get(holder, 0), 0)
+            self.tracks_by_holder.setdefault(holder, Track()).add(
+                sample.at, sample.step, reading.shares.get(holder, 0), 0
+            )
 
     def is_stuck_at_limit(self, point: int, final_used: int) -> bool:
         """Whether the room was used up at `point`, and the use had already reached about `final_used`.
 
         A process may swap, retry or hang in that state for a long time before it fails.
         """
-        limit = self.latest.limit
-        return self.track.room[point] <= NO_ROOM * limit and self.track.used[point] >= final_used - NO_GROWTH * limit
+        limit = self.latest_reading.limit
+        return (
+            self.total_track.room[point] <= NO_ROOM * limit
+            and self.total_track.used[point] >= final_used - NO_GROWTH * limit
+        )
 
     def describe(self, trend: Trend, room: float, parts: int) -> Growth:
         """Return the report of a trend. `parts` is the number of parts into which its window was split."""
-        reading = self.latest
-        holders = [reading.holder] if reading.holder is not None else _find_growers(self.shares, trend, parts)
+        reading = self.latest_reading
+        holders = [reading.holder] if reading.holder is not None else _find_growers(self.tracks_by_holder, trend, parts)
         return Growth(
             resource=reading.resource,
             node=self.node,
@@ -79,7 +84,7 @@ class LimitHistory:
             room=max(0, int(room)),
             limit=reading.limit,
             limit_name=reading.limit_name,
-            across_steps=spans_steps(self.track, trend),
+            across_steps=spans_steps(self.total_track, trend),
         )
 
 
@@ -88,8 +93,8 @@ def _find_growers(shares: Mapping[Holder, Track], trend: Trend, parts: int) -> l
 
     Return an empty list if all holders together explain too little of the trend.
     """
-    rises = {holder: track.rise(trend.began, trend.ended, parts) for holder, track in shares.items()}
-    if sum(rises.values()) < BLAME_SHARE * trend.taken:
+    rises = {holder: track.rise(trend.began_at, trend.ended_at, parts) for holder, track in shares.items()}
+    if sum(rises.values()) < BLAME_SHARE * trend.total_growth:
         return []
     largest = max(rises, key=rises.__getitem__)
     alike = [holder for holder, rise in rises.items() if holder.role is largest.role and rise >= rises[largest] / 2]
@@ -98,5 +103,5 @@ def _find_growers(shares: Mapping[Holder, Track], trend: Trend, parts: int) -> l
 
 def spans_steps(track: Track, trend: Trend) -> bool:
     """Whether training made steps in both halves of the trend's window."""
-    middle = track.steps[bisect_left(track.times, trend.began + trend.lasted_s / 2)]
-    return track.steps[trend.first] + _LEAST_STEPS <= middle <= track.steps[trend.last] - _LEAST_STEPS
+    middle = track.steps[bisect_left(track.times, trend.began_at + trend.lasted_s / 2)]
+    return track.steps[trend.first_point] + _LEAST_STEPS <= middle <= track.steps[trend.last_point] - _LEAST_STEPS

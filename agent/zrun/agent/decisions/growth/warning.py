@@ -1,7 +1,7 @@
 """Decides whether to warn that a leak will reach its limit before the job ends.
 
 Say that a job begins with 80 GB left of its limit, its *room*, and leaks 10 GB an hour. After 4 h, its samples show a
-*trend*, a window of steady growth, that has `taken` 40 GB of a `first_room` of 80 GB. That is enough for a warning.
+*trend*, a window of steady growth, that has `total_growth` 40 GB of a `initial_headroom` of 80 GB. That is enough for a warning.
 
 The samples are in a Track, with the parallel lists `times`, `steps`, `used` and `room`, whose indices are *points*.
 """
@@ -33,26 +33,26 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
     A leak and a cache look alike until the cache is full, so a warning waits until steady growth has taken half of the
     room that it began with. That leaves about as much time as the growth has lasted.
     """
-    track = history.track
+    track = history.total_track
     last = len(track.times) - 1
     # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
-    least_growth = max(NO_ROOM * history.latest.limit, WARN_SHARE * min(track.room))
+    least_growth = max(NO_ROOM * history.latest_reading.limit, WARN_SHARE * min(track.room))
     for trend in track.trends(last, _WARN_PARTS, least_growth):
-        # `to_come` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
+        # `remaining_growth` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
         # The remaining windows are shorter, and could only miss that flattening, so they are not tried.
-        if trend.to_come < _OVERSHOOT * track.room[last]:
+        if trend.remaining_growth < _OVERSHOOT * track.room[last]:
             return None
 
         if not _is_convincing(track, trend):
             continue
 
-        # `first_room` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
+        # `initial_headroom` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
         # 15 GB, the second term gives the 25 GB that are really left for the leak.
-        room = min(track.room[last], trend.first_room - trend.taken)
+        room = min(track.room[last], trend.initial_headroom - trend.total_growth)
         growth = history.describe(trend, room, _WARN_PARTS)
         in_workers = growth.role is Role.LOADER
         # Until it has taken its share of the room, the growth may still be a cache.
-        if trend.taken < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.first_room:
+        if trend.total_growth < (WARN_SHARE_IN_WORKERS if in_workers else WARN_SHARE) * trend.initial_headroom:
             continue
         if in_workers and _was_as_high_before(track, trend):
             continue
@@ -64,20 +64,20 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
 def _is_convincing(track: Track, trend: Trend) -> bool:
     """Whether the growth has lasted, has really used up room, and has gone on from step to step."""
     costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
-    is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last - trend.first < _WARN_POINTS
+    is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last_point - trend.first_point < _WARN_POINTS
     return not is_brief and not costs_no_room and spans_steps(track, trend)
 
 
 def _was_as_high_before(track: Track, trend: Trend) -> bool:
     """Whether the use was about as high before this trend, as when loader workers fill up again in each epoch."""
-    earlier_peak = max(track.used[: trend.first], default=0)
+    earlier_peak = max(track.used[: trend.first_point], default=0)
     # "About" means within a fifth of the trend's growth: after a rise from 10 to 60 GB, an earlier 50 GB is enough.
-    return earlier_peak >= track.used[trend.last] - trend.taken / 5
+    return earlier_peak >= track.used[trend.last_point] - trend.total_growth / 5
 
 
 def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:
     """Return how long the remaining steps take at the window's pace, or infinity if their number is unknown."""
-    step = track.steps[trend.last]
+    step = track.steps[trend.last_point]
     if total_steps < step:
         return float("inf")
-    return (total_steps - step) * trend.lasted_s / (step - track.steps[trend.first])
+    return (total_steps - step) * trend.lasted_s / (step - track.steps[trend.first_point])

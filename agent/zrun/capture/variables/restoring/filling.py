@@ -102,7 +102,7 @@ class Filler:
         """
         calls = [self.references.resolve(call) for call in node["keys"]]
         if self.final and not any(call is MISSING for call in calls):
-            caches.repeat(cache, calls)
+            caches.replay_calls(cache, calls)
 
     def _fill_members(self, node: Node, value: Any, view: View) -> None:
         saved = node.get("members", {})
@@ -133,7 +133,7 @@ class Filler:
             # Keep a reading that the restarted script has taken. Otherwise make one: a start time that was 60 s old
             # at the save becomes the time 60 s ago.
             has_live_reading = current is not MISSING and self.is_reading(current, name)
-            return current if has_live_reading else clocks.reading(*reference[graph.CLOCK])
+            return current if has_live_reading else clocks.clock_value_after(*reference[graph.CLOCK])
 
         value = self.references.resolve(reference, current)
         if graph.is_node(reference) or current is MISSING or value is MISSING or are_same([current], [value]):

@@ -46,7 +46,7 @@ class Pairing:
     def __init__(self, saved: Graph, viewer: Viewer, held: Mapping[str, Any], *, final: bool, was_edited: bool) -> None:
         self.pairs: dict[int, Pair] = {}
         """The partner of each paired node, by the node's index."""
-        self.misplaced: dict[int, str] = {}
+        self.misplaced_iterator_paths: dict[int, str] = {}
         """By id, the path of each built-in iterator that was not at its saved position."""
 
         self._nodes = saved.nodes
@@ -94,7 +94,7 @@ class Pairing:
             self.pairs[index] = Pair(scope, self._viewer.view(scope))
             for name, reference in self._nodes[index].get("members", {}).items():
                 pair = reference, scope.variables.get(name, MISSING)
-                if name in scope.late:
+                if name in scope.loop_assigned_names:
                     late.append(pair)
                 else:
                     self._pair_all([pair])
@@ -145,7 +145,7 @@ class Pairing:
     def _check_iterator(self, node: Node, value: Any, view: View) -> View:
         """Note a built-in iterator that is not at its saved position. Return the value's view, which may change."""
         if view.kind is Kind.ITERATOR and (view.shape, view.content) != (node.get("shape"), node.get("content")):
-            self.misplaced[id(value)] = node["path"]
+            self.misplaced_iterator_paths[id(value)] = node["path"]
         # If the saved iterator was exhausted, exhaust the live one too. It may still be in use, by a generator that was
         # suspended in the last iteration of its loop.
         if self._final and node.get("shape") == ENDED and type(value) in FINITE_ITERATORS:

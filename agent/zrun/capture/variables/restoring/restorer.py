@@ -163,7 +163,7 @@ class GraphRestorer:
             if has_these_items and positions.seek(node, live, view):
                 return live
             # The live iterator has to be replaced. Note that, because the resume is refused if a loop still reads it.
-            self.pairing.misplaced[id(live)] = node["path"]
+            self.pairing.misplaced_iterator_paths[id(live)] = node["path"]
             return positions.make_iterator(node, items)
         if has_these_items:
             return live

@@ -32,7 +32,7 @@ def view_callable(value: Any, own: OwnCode) -> View:
         return _of_function(value, own)
 
     # The function is under `lru_cache`. That cache is saved if the script has made it, and not if a library has.
-    if own.has(str(value.__module__)) or not _is_exported(value):
+    if own.includes_module(str(value.__module__)) or not _is_exported(value):
         return _of_cache(value)
     return View(Kind.FIXED, shape=_cache_shape(value, random_results=0))
 
@@ -41,7 +41,7 @@ def _of_function(value: Any, own: OwnCode) -> View:
     """View a plain function. The script's own are looked into, and so are closures that a library has made."""
     # `functools.wraps` copies `__module__` to a wrapper, so only the globals tell where the code really comes from.
     defining_module = str(value.__globals__.get("__name__"))
-    is_own = own.has(str(value.__module__)) and own.has(defining_module)
+    is_own = own.includes_module(str(value.__module__)) and own.includes_module(defining_module)
     # A "plain" library may keep training state in a closure. That excludes torch and the standard library, for example.
     is_library_closure = value.__closure__ and is_plain_library(defining_module) and "__wrapped__" not in vars(value)
     if is_own or is_library_closure:

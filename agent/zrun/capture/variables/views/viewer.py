@@ -40,7 +40,7 @@ from zrun.capture.variables.views.sets import view_set
 from zrun.capture.variables.views.torch_values import view_storage, view_tensor, view_torch_object
 from zrun.capture.variables.views.view import Kind, UnseenError, View, state_attributes
 from zrun.state.data import worker_generators
-from zrun.state.data.walker import CONTAINERS, is_generator
+from zrun.state.data.walker import CONTAINERS, is_random_generator
 
 _CONCURRENT: Final = ("queue", "_queue", "concurrent", "multiprocessing", "subprocess", "socket", "asyncio")
 
@@ -76,8 +76,8 @@ class Viewer:
             return view_torch_object(value)
         if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
             return view_callable(value, self._own)
-        # `is_generator` means a random generator. Python's generators follow below.
-        if is_generator(value) and not issubclass(kind, random.SystemRandom):
+        # `is_random_generator` means a random generator. Python's generators follow below.
+        if is_random_generator(value) and not issubclass(kind, random.SystemRandom):
             return self._of_random(value)
 
         if kind is GeneratorType:
@@ -86,7 +86,7 @@ class Viewer:
             return view_pass(value)
         if kind.__module__ in {"builtins", "itertools"} and hasattr(kind, "__next__"):
             return view_iterator(value)
-        if issubclass(kind, io.IOBase) and not self._own.has(kind.__module__):
+        if issubclass(kind, io.IOBase) and not self._own.includes_module(kind.__module__):
             return view_file(value)
         return view_library_value(value) or self._of_instance(value)
 
@@ -112,12 +112,12 @@ class Viewer:
         # A *service* is a library's object that holds no state of the training, such as a logger or a lock.
         # A threading.local counts as one only while nothing is stored in it.
         has_local_values = kind is threading.local and bool(vars(value))
-        if is_service(kind) and not has_local_values and not self._own.has(module):
+        if is_service(kind) and not has_local_values and not self._own.includes_module(module):
             return View(Kind.FIXED, name_of(kind))
 
         is_shared_value = module == "multiprocessing.sharedctypes"
         is_thread = issubclass(kind, threading.Thread)
-        if is_thread or (is_in(module, _CONCURRENT) and not is_shared_value and not self._own.has(module)):
+        if is_thread or (is_in(module, _CONCURRENT) and not is_shared_value and not self._own.includes_module(module)):
             raise UnseenError(f"a {kind.__name__}, and so belongs to another thread or process")
         if not (is_namespace or is_python_class(kind)):
             raise UnseenError(f"a {module}.{kind.__qualname__}, which keeps its state in native code")

@@ -21,7 +21,7 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves import saves
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.save_replay import replay_saves
-from zrun.formats.script_saves.separate_saves import narrow
+from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.fixed_size import SizeTerms
 from zrun.restart.script_saves import held_files, latest
 from zrun.restart.script_saves.announcements.judge import FrameworkTerms, SaveJudge
@@ -63,7 +63,7 @@ class Announcer:
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         rank.pollers.append(rank.part(SizeTerms).poll)  # measures the pace of steps, which announcements need
         rank.pollers.append(guard.wrap(self._poll))
-        script_hooks_of(rank).failed.append(guard.wrap(self._at_error))
+        script_hooks_of(rank).error_callbacks.append(guard.wrap(self._at_error))
         atexit.register(guard.wrap(self._announce_last_save))
 
     # During the training
@@ -91,8 +91,8 @@ class Announcer:
     def _on_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
         # `announces_saves` is set if a save adapter reports the program's saves itself.
         if not training_of(self._rank).announces_saves:
-            # `narrow` drops the files that were written in the same step, but are no part of the checkpoint.
-            self._announce_complete(narrow(save, recent_saves))
+            # `narrow_to_checkpoint` drops the files that were written in the same step, but are no part of the checkpoint.
+            self._announce_complete(narrow_to_checkpoint(save, recent_saves))
 
     def _announce_complete(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
@@ -101,7 +101,7 @@ class Announcer:
             return
         # With a `judge`, a framework is training. It finds its checkpoint by the exact step, which is uncertain for a
         # background thread's save, because that may span several steps.
-        if not save.foreground and self._rank.part(FrameworkTerms).judge is not None:
+        if not save.is_foreground and self._rank.part(FrameworkTerms).judge is not None:
             return
 
         interval_s = time.monotonic() - self._saved_at
@@ -141,14 +141,14 @@ class Announcer:
         with self._tracker.paused():
             # Leave out the writes that zrun has undone by putting the earlier files back.
             recorded = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
-            # A save is `damaged` once some of its files have been replaced or removed.
-            finished = [save for save in recorded if save.finished and (save.state_files or save.damaged)]
-            if finished and finished[-1].damaged:
+            # A save is `has_lost_files` once some of its files have been replaced or removed.
+            finished = [save for save in recorded if save.finished and (save.state_files or save.has_lost_files)]
+            if finished and finished[-1].has_lost_files:
                 self._announce_last_save()
 
     def _announce_last_save(self) -> None:
         """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
-        if self._rank.child:  # a forked process has inherited the exit handler
+        if self._rank.is_forked_child:  # a forked process has inherited the exit handler
             return
         may_have_saved = replay_saves(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
         if not may_have_saved:

@@ -42,7 +42,7 @@ class SaveJudge:
 
     def note_optimizers(self) -> None:
         """Call on the training thread when the script writes a file of a save."""
-        optimizers = optimizer_steps_of(self._rank).stepping()
+        optimizers = optimizer_steps_of(self._rank).once_per_step_optimizers()
         self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
 
     def announce_save(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:

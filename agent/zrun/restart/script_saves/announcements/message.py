@@ -58,7 +58,7 @@ def announce(
 
     place = str(path if "://" in str(path) else Path(path).absolute())
     fields = asdict(terms or SaveTerms())
-    with extra_saves_of(rank).untracked():
+    with extra_saves_of(rank).pause_file_tracking():
         # Some checkpoints load only on the number of ranks that wrote them, so the agent must know that number.
         if has_fixed_size(Path(place)):
             fields |= rank.part(SizeTerms).describe()

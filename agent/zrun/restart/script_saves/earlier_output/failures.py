@@ -47,7 +47,7 @@ class FailureExaminer:
     """Compares the script's error with the earlier attempts' `entries` of the ledger, and with their `checkpoints`.
 
     The folder is not the only suspect. The `handover` may have added `--resume out/step-100` to the script's arguments,
-    and the script may have failed on that. `handover.passed` is that checkpoint, or None. The option's value may be a
+    and the script may have failed on that. `handover.passed_checkpoint` is that checkpoint, or None. The option's value may be a
     guess, so `handover.trial` tries the possible values in successive attempts.
 
     No method of this class changes anything.
@@ -69,7 +69,7 @@ class FailureExaminer:
 
     def has_failed_by_itself(self, error: BaseException | None) -> bool:
         """Return False if a stop, a lack of memory, an outside fault or zrun itself has ended the script."""
-        if training_of(self._rank).stops.requested() or self._rank.has_flag(Flag.TERM_SEEN):
+        if training_of(self._rank).stop_handler.requested() or self._rank.has_flag(Flag.TERM_SEEN):
             return False
         if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
             return False
@@ -88,18 +88,18 @@ class FailureExaminer:
 
         `is_exit` says that the script has chosen to end, and `is_aside` that its folder is renamed already.
         """
-        errors = [] if error is None else report.chain(error)
+        errors = [] if error is None else report.exception_chain(error)
         folders_in_error, likely_outputs = self._find_folders(errors, is_aside=is_aside)
         needs_files = self._needs_checkpoints_in_place()
         return SetUpFailure(
-            named=folders_in_error,
-            likely=likely_outputs,
+            folders_named_in_error=folders_in_error,
+            likely_output_folders=likely_outputs,
             says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),
             may_be_option=self._handover.trial.has_another_value,
             is_from_argument=error is not None and self._is_from_argument(error),
-            needed=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
+            needed_checkpoints=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
         )
 
     def _find_folders(
@@ -118,10 +118,10 @@ class FailureExaminer:
             if is_aside:
                 return folders_in_error, likely_outputs
             if not folders_in_error:
-                likely_outputs = own_folders.likely(sys.argv[1:])
+                likely_outputs = own_folders.likely_output_folders(sys.argv[1:])
             elif not self.has_passed_before:
                 # Each task of srun may have made its own folder. Rename all at once, rather than one per attempt.
-                folders_in_error |= own_folders.likely(sys.argv[1:])
+                folders_in_error |= own_folders.likely_output_folders(sys.argv[1:])
         return folders_in_error, likely_outputs
 
     def _needs_checkpoints_in_place(self) -> bool:
@@ -129,7 +129,7 @@ class FailureExaminer:
         uses_framework = any(entry["event"] == "training" for entry in self._entries)
         zrun_resumes_framework = uses_framework and self._rank.settings.resume != "never"
         zrun_restores_loop = self._handover.is_withheld
-        if zrun_resumes_framework or zrun_restores_loop or self._handover.passed is not None:
+        if zrun_resumes_framework or zrun_restores_loop or self._handover.passed_checkpoint is not None:
             return False
         return not self.has_only_exports()
 
@@ -143,7 +143,7 @@ class FailureExaminer:
         Say that attempt 2 has failed with `--resume out/step-100`, and attempt 3 fails with `--resume out`. An error
         about an existing folder would be the same both times. So if it differs, the argument is its likely cause.
         """
-        passed = self._handover.passed
+        passed = self._handover.passed_checkpoint
         if passed is None:
             return False
         arguments = self._handover.trial.filled_arguments
@@ -158,7 +158,9 @@ class FailureExaminer:
         # With nothing to compare, go by whether the error quotes the checkpoint's path. That proves nothing for a
         # folder without a number, such as `out` rather than `out/step-100`, which may be the output folder itself.
         may_be_output_folder = passed.path == passed.folder and passed.number is None
-        return not may_be_output_folder and any(passed.path in summary_of(cause) for cause in report.chain(error))
+        return not may_be_output_folder and any(
+            passed.path in summary_of(cause) for cause in report.exception_chain(error)
+        )
 
 
 def _is_outside(error: BaseException) -> bool:

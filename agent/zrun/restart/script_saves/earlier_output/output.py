@@ -44,7 +44,7 @@ from zrun.watch.rank.context import RankContext
 class EarlierOutput:
     """Records the folders that the script creates, and carries out what retries.py decides.
 
-    Each attempt calls `recover` and `set_aside` before the script, `set_up_passed` before anything looks for a
+    Each attempt calls `restore_set_aside_folders` and `set_aside` before the script, `set_up_passed` before anything looks for a
     checkpoint to resume from, and finally `script_ended`. The callers catch unexpected errors, and do not count the
     file operations of these methods as the script's.
 
@@ -69,7 +69,7 @@ class EarlierOutput:
         self._aside_paths = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
         """Maps each folder that is set aside to its *place*, the temporary path that it has meanwhile."""
         self._created = CreatedPaths(ledger)
-        self.is_over = False
+        self.is_set_up_over = False
         """The set-up has passed or failed."""
         self._refusal: ZrunError | None = None
         """The result of `script_ended`, which further calls return again."""
@@ -88,7 +88,7 @@ class EarlierOutput:
 
     # Before the script
 
-    def recover(self) -> None:
+    def restore_set_aside_folders(self) -> None:
         """Put back what a killed attempt has left aside."""
         # Under srun, the script has already run once, up to its first process group, before zrun made it a rank. What
         # that *first start* has created counts as earlier output too.
@@ -125,7 +125,7 @@ class EarlierOutput:
         """Record the folders that the script creates, and the checkpoint files that its set-up creates."""
         if event.operation is Operation.MAKE_FOLDER:
             self._created.record(event.path)
-        if not self.is_over and not event.is_removal:
+        if not self.is_set_up_over and not event.is_removal:
             for path, _ in event.changes():
                 if file_types.kind_of_name(path) is Kind.STATE:
                     self._created.record(path)
@@ -141,7 +141,7 @@ class EarlierOutput:
 
         A file that the set-up has written again stays, as without the rename, unless it hides a checkpoint.
         """
-        self.is_over = True
+        self.is_set_up_over = True
         places = self._aside_paths
         self._aside_paths = {}
         for folder, place in places.items():
@@ -167,7 +167,7 @@ class EarlierOutput:
 
     def script_ended(self, error: BaseException | None, progress: ScriptProgress) -> ZrunError | None:
         """Return a refusal to report in place of `error`, if the next attempt is to try the set-up in another way."""
-        if self.is_over:
+        if self.is_set_up_over:
             return self._refusal
 
         if not self._may_have_earlier_output(error):
@@ -184,7 +184,7 @@ class EarlierOutput:
             self.set_up_passed()
             return None
 
-        self.is_over = True
+        self.is_set_up_over = True
         next_state = self._plan_next_attempt(error, progress, succeeded=succeeded)
         # Only a restart that begins or ends a rename is free. The refusal keeps it from using up the budget.
         if retries.is_free(self._state, next_state):
@@ -221,7 +221,7 @@ class EarlierOutput:
     def _warn_if_rename_is_withheld(self, failure: SetUpFailure) -> None:
         """Warn of a folder that may be the cause, but that stays because a rename would hide the checkpoint in it."""
         # The error names the folder, or is a FileExistsError, or the script has chosen to exit.
-        may_refuse_folder = failure.named or failure.says_exists or failure.is_exit
+        may_refuse_folder = failure.folders_named_in_error or failure.says_exists or failure.is_exit
         if failure.would_start_over and may_refuse_folder:
             self._rank.warn(
                 f"the script has ended before it trained, perhaps because {_names(failure.folders)} exists. zrun does "
@@ -250,7 +250,7 @@ class EarlierOutput:
 
     def _propose(self, next_state: RetryState, error: BaseException | None = None) -> None:
         """Record the state in which the next attempt should run its set-up."""
-        passed = self._handover.passed
+        passed = self._handover.passed_checkpoint
         checkpoint = None if passed is None else _with_paths(asdict(passed), self.home_of)
         folders = sorted(map(str, next_state.folders))
         self._ledger.append(

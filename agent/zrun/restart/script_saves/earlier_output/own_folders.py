@@ -37,7 +37,7 @@ class OwnFolders:
         files that it has created in that time. Such a file is treated like a folder.
         """
         self._created_before_job = created_before_job
-        self._saved = set(history.replay(entries))
+        self._saved = set(history.existing_saved_files(entries))
         """The files of the script's saves that should still exist."""
         self._framework_saves = _paths(entries, "saved", "saving", "extra-save")
         """The folders of a framework's finished, begun and extra saves. All that is in them is the job's own."""
@@ -68,7 +68,7 @@ class OwnFolders:
         """Return the job's own folders that an error's `text` names."""
         return _outermost(folder for folder in self._mentioned_in(text) if self._is_own(folder, checks_folders=False))
 
-    def likely(self, arguments: Sequence[str]) -> frozenset[Path]:
+    def likely_output_folders(self, arguments: Sequence[str]) -> frozenset[Path]:
         """Return the job's own folders that look like its output, given the script's `arguments`."""
         named_folders = self._mentioned_in(" ".join(arguments))
         # If the arguments name `outputs/a`, that folder is the candidate, and not all of `outputs`.

@@ -24,8 +24,8 @@ _KEPT: Final = "set-up-removed"
 class RemovedSaves:
     """Remembers the files that one rank's set-up removes, in a job that has trained under Trainer or Lightning.
 
-    1. The script is about to remove a file of a save. zrun's file tracker preserves it in the store, and calls `kept`.
-    2. `kept` writes that to the ledger, so that a later attempt finds the file if this one is killed.
+    1. The script is about to remove a file of a save. zrun's file tracker preserves it in the store, and calls `record_kept_file`.
+    2. `record_kept_file` writes that to the ledger, so that a later attempt finds the file if this one is killed.
     3. Once zrun has restored its state, `put_back` moves the files back. Without a restore, they stay in the store.
 
     `entries` are those that earlier attempts have written to the ledger.
@@ -52,7 +52,7 @@ class RemovedSaves:
             and entry["rank"] % rank.world_size == rank.rank
         ]
 
-    def has(self, path: Path) -> bool:
+    def has_kept_file(self, path: Path) -> bool:
         """Whether this attempt has kept the file. The removal of a tree is reported again for each of its files."""
         return path in self._kept_now
 
@@ -69,10 +69,10 @@ class RemovedSaves:
     def _save_folders(self) -> Files:
         """For each folder that a save has made, one of that save's files."""
         new_folders = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
-        files = history.checkpoints(history.replay(self._entries))
+        files = history.checkpoints(history.existing_saved_files(self._entries))
         return {path.parent: file for path, file in files.items() if path.parent in new_folders}
 
-    def kept(self, path: Path, place: Path, file: SavedFile) -> None:
+    def record_kept_file(self, path: Path, place: Path, file: SavedFile) -> None:
         """Record that the file at `path` is now preserved at `place` in the store."""
         fields = {"path": str(path), "place": str(place), "saved_step": file.step}
         self._kept_now.add(path)

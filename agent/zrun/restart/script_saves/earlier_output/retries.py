@@ -41,9 +41,9 @@ class RetryState:
 class SetUpFailure:
     """How a script has ended before it trained. It lists only folders that are the job's own."""
 
-    named: frozenset[Path] = frozenset()
+    folders_named_in_error: frozenset[Path] = frozenset()
     """The folders that the error names."""
-    likely: frozenset[Path] = frozenset()
+    likely_output_folders: frozenset[Path] = frozenset()
     """The folders that look like the job's output."""
     says_exists: bool = False
     """The error, or one that has led to it, is a FileExistsError."""
@@ -55,18 +55,18 @@ class SetUpFailure:
     """zrun has guessed a value for an option such as `--resume`, and has another to try. The guess may be at fault."""
     is_from_argument: bool = False
     """The error depends on the checkpoint that zrun has passed to the script."""
-    needed: frozenset[Path] = frozenset()
+    needed_checkpoints: frozenset[Path] = frozenset()
     """The checkpoints that only the script itself can find, so that it would start over without them."""
 
     @property
     def folders(self) -> frozenset[Path]:
         """The folders to rename."""
-        return self.named or self.likely
+        return self.folders_named_in_error or self.likely_output_folders
 
     @property
     def would_start_over(self) -> bool:
         """Whether the rename would hide a checkpoint that the script needs."""
-        return any(path.is_relative_to(folder) for path in self.needed for folder in self.folders)
+        return any(path.is_relative_to(folder) for path in self.needed_checkpoints for folder in self.folders)
 
 
 def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
@@ -74,7 +74,9 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     if state.stage is RetryStage.ASIDE:
         # The set-up has failed in spite of the rename. Try again only if the error names yet another folder.
         further_folders = {
-            folder for folder in failure.named if not any(_overlap(folder, other) for other in state.folders)
+            folder
+            for folder in failure.folders_named_in_error
+            if not any(_overlap(folder, other) for other in state.folders)
         }
         if further_folders and not failure.would_start_over:
             return RetryState(RetryStage.ASIDE, state.folders | further_folders)
@@ -82,7 +84,7 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
     if state.stage is RetryStage.SPENT:
         return state
 
-    points_at_output = failure.says_exists or bool(failure.named)
+    points_at_output = failure.says_exists or bool(failure.folders_named_in_error)
     if not failure.folders or failure.would_start_over:
         return RetryState(RetryStage.PLAIN)
     # A script that has loaded its checkpoint evidently expects to find earlier output.

@@ -18,14 +18,14 @@ class Archive:
 
     path: Path
     step: int
-    holds: Holds | None = None
+    state_parts: Holds | None = None
     """The parts of the training state that its members hold so far."""
 
     def add(self, holds: Holds | None) -> Holds | None:
         """Return the contents of the whole archive, now that it gets a member with `holds`."""
         if holds is not None:
-            self.holds = holds | (self.holds or 0)
-        return self.holds
+            self.state_parts = holds | (self.state_parts or 0)
+        return self.state_parts
 
 
 class Archives:
@@ -40,7 +40,7 @@ class Archives:
         if event.operation is Operation.WRITE and event.flags:
             self._thread.last = Archive(event.path, self._training.step)
 
-    def behind(self, stream: object) -> Archive | None:
+    def find_for_stream(self, stream: object) -> Archive | None:
         """Return this thread's last file, which `stream` is taken to write to, if it is of this step and still open."""
         last: Archive | None = getattr(self._thread, "last", None)
         if last is None or last.step != self._training.step or isinstance(stream, io.BytesIO):

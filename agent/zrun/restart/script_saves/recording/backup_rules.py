@@ -22,7 +22,7 @@ from zrun.watch.steps.training import training_of
 
 
 class BackupRules:
-    """Shares two lists with FileOperations: the `earlier` attempts' files, and those the `recorder` has `written`."""
+    """Shares two lists with FileOperations: the `earlier` attempts' files, and those the `recorder` has `save_ids_by_path`."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class BackupRules:
         A restarted script may clear its output folder in its set-up, before its first step. If zrun then restores its
         own state, the training continues, and the deleted saves are put back.
         """
-        return self._removed.is_watching and not self._resumption.stepped
+        return self._removed.is_watching and not self._resumption.has_taken_step
 
     def keep_for_restore(self, path: Path, root: Path) -> bool:
         """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
@@ -81,18 +81,18 @@ class BackupRules:
         file = self._earlier.get(path) or self._removed.find_neighbour(path)
         if file is None or not file.kind:
             return False
-        if path in self._recorder.written or self._removed.has(path) or not path.is_file():
+        if path in self._recorder.save_ids_by_path or self._removed.has_kept_file(path) or not path.is_file():
             return False
 
         if self._earlier.pop(path, None) is not None:
             self._ledger.append("removed", path=str(path), step=self._training.step, in_set_up=True)
         backup_path = self._backups.keep(path, file, root, "is being removed by the script's set-up", in_place=False)
         if backup_path is not None:
-            self._removed.kept(path, backup_path, file)
+            self._removed.record_kept_file(path, backup_path, file)
         return True
 
     def keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
         """While the loss is not finite, preserve the last save from before that, if the operation would destroy it."""
         if self._last_healthy.is_needed and self._recorder.is_tracked(root):
-            saves = {path: file.save for path, file in self._earlier.items()} | self._recorder.written
+            saves = {path: file.save for path, file in self._earlier.items()} | self._recorder.save_ids_by_path
             self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)

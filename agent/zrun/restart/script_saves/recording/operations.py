@@ -29,7 +29,7 @@ _MAX_LOGS: Final = 100
 
 
 class FileOperations:
-    """Keeps two lists of files up to date: the `earlier` attempts' files, and those that the `recorder` has `written`.
+    """Keeps two lists of files up to date: the `earlier` attempts' files, and those that the `recorder` has `save_ids_by_path`.
 
     Each change goes to the *ledger*, the job's log of saves. An extra save is written under a hidden name, so
     `staging.final_name` gives the name that a file is going to have.
@@ -70,7 +70,7 @@ class FileOperations:
             self._resumption.read(self._output.home_of(event.path), event.path)
         elif event.operation is Operation.WRITE:
             path = staging.final_name(event.path)
-            self._write(path, event.kind or file_types.kind_of_name(path), event.holds)
+            self._write(path, event.kind or file_types.kind_of_name(path), event.state_parts)
         elif event.operation is Operation.MAKE_FOLDER:
             self._recorder.record_folder(staging.final_name(event.path))
         elif event.target is not None:  # only a move has a target
@@ -85,7 +85,7 @@ class FileOperations:
 
         Such operations are not followed: a read error in a checkpoint that zrun prunes must not end the tracking.
         """
-        return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored)
+        return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored_dirs)
 
     def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
         """Back up what the write will overwrite, and record the new file.
@@ -122,7 +122,7 @@ class FileOperations:
         for file in files_of(source):
             path = staging.final_name(file)
             new_path = staging.final_name(target / file.relative_to(source))
-            if path in self._earlier or path in self._recorder.written:
+            if path in self._earlier or path in self._recorder.save_ids_by_path:
                 self._rename_listed_file(path, new_path)
             else:  # written under a temporary name, or by another rank
                 self._recorder.record_file(new_path, file_types.kind_of_name(new_path), known=replaces_earlier_file)
@@ -134,7 +134,7 @@ class FileOperations:
             if path in self._checkpoints:
                 self._checkpoints[new_path] = self._checkpoints.pop(path)
         else:
-            self._recorder.written[new_path] = self._recorder.written.pop(path)
+            self._recorder.save_ids_by_path[new_path] = self._recorder.save_ids_by_path.pop(path)
 
         step = self._recorder.step_of(new_path)
         self._ledger.append("moved", path=str(path), target=str(new_path), step=step, new=not new_path.exists())
@@ -145,22 +145,22 @@ class FileOperations:
         # A restarted script may clear its output folder in its set-up. If zrun then restores its own state, the
         # training continues, and the deleted saves are put back. `keep_for_restore` keeps and unlists those.
         may_be_put_back = self._rules.may_put_back()
-        if not self._earlier and not self._recorder.written:
+        if not self._earlier and not self._recorder.save_ids_by_path:
             return
 
         for path in map(staging.final_name, files_of(root)):
             if may_be_put_back and self._rules.keep_for_restore(path, root):
                 continue
-            if path in self._earlier or path in self._recorder.written:
+            if path in self._earlier or path in self._recorder.save_ids_by_path:
                 self._rules.keep_earlier(path, root, in_place=False)
-                self._recorder.written.pop(path, None)
+                self._recorder.save_ids_by_path.pop(path, None)
                 self._ledger.append("removed", path=str(path), step=self._training.step)
 
     def on_metrics_opened(self, event: FileEvent) -> None:
         """Record a metrics file that the script writes, so that the next attempt backs it up before overwriting it."""
         path = event.path
         if event.flags & (os.O_TRUNC | os.O_APPEND):  # opened with mode "w" or "a"
-            is_recorded = path in self._logged or path in self._recorder.written
+            is_recorded = path in self._logged or path in self._recorder.save_ids_by_path
             if not is_recorded and len(self._logged) < _MAX_LOGS:
                 self._logged.add(path)
                 self._ledger.append("logged", path=str(path))

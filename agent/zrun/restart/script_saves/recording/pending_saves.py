@@ -70,7 +70,7 @@ class PendingSaves:
 
 def _is_being_written(save: saves.Save) -> bool:
     """Whether a background thread is still at work on the save."""
-    if save.foreground:  # the training thread wrote it
+    if save.is_foreground:  # the training thread wrote it
         return False
     files = [path for path, kind in save.files.items() if kind is file_types.Kind.STATE]
     # Unlike `files`, `state_files` leaves out temporary names such as `model.pt.tmp`. So the rename is still to come.

@@ -1,7 +1,7 @@
 """Records this process's saves in the *ledger*, the append-only log from which later attempts learn of them.
 
 A *save* is all the files that the ranks write between two steps. For one after step 100, the ledger may get the event
-`made` for the folder out/step-100, and `written` for each file in it.
+`made` for the folder out/step-100, and `save_ids_by_path` for each file in it.
 
 A file's `Kind` is STATE for training state, AUXILIARY for a file that accompanies a checkpoint, or OTHER. OTHER is 0,
 so `if kind` asks whether the file can be part of a save.
@@ -29,15 +29,15 @@ from zrun.watch.steps.training import training_of
 class SaveRecorder:
     """Decides which new files and folders belong to a save, and to that of which step. Any thread may call it.
 
-    `resumption` knows whether the script has `stepped` yet, and which save it has loaded.
+    `resumption` knows whether the script has `has_taken_step` yet, and which save it has loaded.
     """
 
     def __init__(
         self, rank: RankContext, ledger: Ledger, resumption: Resumption, *, earlier: Files, ignored: list[Path]
     ) -> None:
-        self.written: dict[Path, SaveId | None] = {}
+        self.save_ids_by_path: dict[Path, SaveId | None] = {}
         """For each file that this process has saved, the attempt and step of its weights, or None if unknown."""
-        self.open_steps: set[int] = set()
+        self.unfinished_save_steps: set[int] = set()
         """The steps whose saves may be unfinished. One after step 100 is open at least until step 101 is complete."""
         self.open_save = OpenSave(rank)
         """Shows the agent that a save is in progress."""
@@ -50,7 +50,7 @@ class SaveRecorder:
         self._resumption = resumption
         self._earlier = earlier
         """The files of earlier attempts that this process has not replaced yet."""
-        self.ignored = ignored
+        self.ignored_dirs = ignored
         """The directories that zrun itself writes to."""
         self._training = training_of(rank)
         self._verifier = verifier_of(rank)
@@ -59,7 +59,7 @@ class SaveRecorder:
         """Return False for zrun's own directories, and for the hidden folder in which an extra save is staged."""
         staged = staging.current()
         is_scratch = staged is not None and path.is_relative_to(staged.folder)
-        return not is_scratch and not any(map(path.is_relative_to, self.ignored))
+        return not is_scratch and not any(map(path.is_relative_to, self.ignored_dirs))
 
     def record_folder(self, path: Path) -> None:
         """Record a new folder that is named like a save.
@@ -67,7 +67,7 @@ class SaveRecorder:
         A save may be cut off before its first file, and a script may take its empty directory for a checkpoint.
         """
         is_named_like_save = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
-        is_new = self._resumption.stepped and self.is_tracked(path) and not path.exists()
+        is_new = self._resumption.has_taken_step and self.is_tracked(path) and not path.exists()
         if is_named_like_save and is_new and not file_types.is_temporary(path):
             self._enter_in_save("made", path)
 
@@ -81,7 +81,9 @@ class SaveRecorder:
         if not kind and path.parent == self._state_folder and file_types.may_accompany(path):
             kind = Kind.AUXILIARY
 
-        has_trained = self._resumption.stepped or (kind is Kind.STATE and self._resumption.workers_have_stepped())
+        has_trained = self._resumption.has_taken_step or (
+            kind is Kind.STATE and self._resumption.workers_have_stepped()
+        )
         # Before the training, a script also writes caches and converted data, which are no saves.
         may_be_save = has_trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))
         if not kind or not may_be_save:
@@ -89,13 +91,13 @@ class SaveRecorder:
 
         async_save = self._find_async_save(path)
         save = async_save.id if async_save else self._current_save()
-        self.written[path] = save
+        self.save_ids_by_path[path] = save
         is_new = not path.exists()
         self._enter_in_save("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
 
         if async_save is not None:
             async_save.has_files = True
-        elif save is not None and self._resumption.stepped and kind is Kind.STATE:
+        elif save is not None and self._resumption.has_taken_step and kind is Kind.STATE:
             # The training thread is writing its current state, so an ordinary save is in progress in this folder.
             self._state_folder = path.parent
             self._record_weights(save)
@@ -104,36 +106,36 @@ class SaveRecorder:
 
     def _current_save(self) -> SaveId | None:
         """Return the save whose weights a file written now would hold, or None if that is unknown."""
-        if not self._resumption.stepped:  # it has the weights that the script has just loaded
+        if not self._resumption.has_taken_step:  # it has the weights that the script has just loaded
             return self._resumption.loaded_save
         # Another thread may be writing a copy of the weights from any earlier step.
         return SaveId(self._rank.attempt, self._training.step) if self._training.in_training_thread() else None
 
     def _enter_in_save(self, event: str, path: Path, **fields: Any) -> None:
         step = self.step_of(path)
-        self.open_steps.add(step)
+        self.unfinished_save_steps.add(step)
         self._ledger.append(event, path=str(path), step=step, **fields)
 
     def _record_weights(self, save: SaveId) -> None:
         """Have the verifier sample the weights, with which it checks a later resume from this save."""
-        self._verifier.saving(save, self._saves_with_files())
+        self._verifier.record_save(save, self._saves_with_files())
 
     def _saves_with_files(self) -> Iterator[SaveId]:
         yield from self._async_saves.ids()
-        yield from filter(None, tuple(self.written.values()))  # a copy, because another thread may be writing
+        yield from filter(None, tuple(self.save_ids_by_path.values()))  # a copy, because another thread may be writing
 
     def training_continues(self) -> list[int]:
-        """End the save in progress, and return those of the `open_steps` whose saves must be over by now."""
+        """End the save in progress, and return those of the `unfinished_save_steps` whose saves must be over by now."""
         self._state_folder = None
         self.open_save.training_continues()
         steps_being_written = {save.step for save in self._async_saves.ids()}
-        return sorted(step for step in self.open_steps - steps_being_written if step < self._training.step)
+        return sorted(step for step in self.unfinished_save_steps - steps_being_written if step < self._training.step)
 
     # The files of `dcp.async_save` belong to the step of the call, however late they are written.
 
     def begin_async_save(self, folder: Path) -> AsyncSave | None:
         """Call before the state is staged. Returns None if the save is not followed."""
-        if not (self._resumption.stepped and self._training.in_training_thread() and self.is_tracked(folder)):
+        if not (self._resumption.has_taken_step and self._training.in_training_thread() and self.is_tracked(folder)):
             return None
         self._resumption.before_save()
         save = self._async_saves.begin(SaveId(self._rank.attempt, self._training.step), folder)
@@ -149,14 +151,14 @@ class SaveRecorder:
         """
         try:
             if not succeeded:
-                self.open_steps.discard(save.id.step)  # so that it never counts as finished
+                self.unfinished_save_steps.discard(save.id.step)  # so that it never counts as finished
             elif not save.has_files and self._rank.rank == 0:
                 for path in sorted(files_of(save.folder)):
                     self._earlier.pop(path, None)
                     self.record_file(path, file_types.kind_of_name(path), known=False)
             elif not save.has_files:
-                # The verifier deletes its sample of a save that has no file in `written`, so enter one.
-                self.written[save.folder / ".metadata"] = save.id
+                # The verifier deletes its sample of a save that has no file in `save_ids_by_path`, so enter one.
+                self.save_ids_by_path[save.folder / ".metadata"] = save.id
         finally:
             self._async_saves.end(save)
 

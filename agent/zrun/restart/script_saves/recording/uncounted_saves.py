@@ -33,7 +33,7 @@ class UncountedSaves:
         if self._training.step:
             return
         # Early passes are backward passes before any counted step.
-        if self._training.protection.has_early_passes:
+        if self._training.protection_reporter.has_early_passes:
             if event.operation in {Operation.WRITE, Operation.MOVE}:
                 self._record(str(event.target or event.path))
         elif event.operation is Operation.READ and os.path.basename(event.name) in self._names:  # noqa: PTH119 - a str

@@ -33,7 +33,7 @@ class ResumeEvidence:
         self._rank = rank
         self._ledger = ledger
         self._handover = handover
-        """Knows which checkpoint zrun has `passed` to the script, if any."""
+        """Knows which checkpoint zrun has `passed_checkpoint` to the script, if any."""
         self._earlier = earlier
         """All files of earlier attempts by path, oldest first, including logs.
 
@@ -53,7 +53,7 @@ class ResumeEvidence:
     @property
     def is_told_to_load(self) -> bool:
         """Whether zrun has passed the script a checkpoint, or the user's `restart.args` are meant to make it resume."""
-        return self._handover.passed is not None or bool(self._rank.settings.restart_args)
+        return self._handover.passed_checkpoint is not None or bool(self._rank.settings.restart_args)
 
     @property
     def is_chosen_by_zrun(self) -> bool:
@@ -62,7 +62,11 @@ class ResumeEvidence:
         This is False in a worker that the script has spawned. Workers may share their weights, so a difference proves
         nothing.
         """
-        return self._handover.passed is not None and not self._rank.settings.restart_args and not self._rank.spawned
+        return (
+            self._handover.passed_checkpoint is not None
+            and not self._rank.settings.restart_args
+            and not self._rank.is_spawned_worker
+        )
 
     # The reads of this process
 
@@ -73,7 +77,7 @@ class ResumeEvidence:
         """
         file = self._earlier.get(path) if path in self.checkpoints else None
         if file is None:
-            if self._handover.passed is not None and saves.pattern(path.name) in self._name_patterns:
+            if self._handover.passed_checkpoint is not None and saves.pattern(path.name) in self._name_patterns:
                 self.has_read_lookalike = True
             return False
         if not self._is_of_unread_save(file) or not file_types.is_complete(place):
@@ -136,7 +140,9 @@ class ResumeEvidence:
             save_ids = []
         candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}
         shared = all(self._handover.is_shared(save.attempt) for save in candidates)
-        return Resume(source, candidates, by_zrun=by_zrun, shared=shared, after_warm_up=after_warm_up)
+        return Resume(
+            source, candidates, is_caused_by_zrun=by_zrun, has_shared_references=shared, after_warm_up=after_warm_up
+        )
 
     def may_load_later(self) -> bool:
         """Whether it is worth waiting for a load, although the script has not loaded anything yet.

@@ -65,7 +65,7 @@ class Resumption:
     # Where the attempt stands. STEPPED, LOADED, UNDECIDED and WARMING_UP are overlapping sets of the machine's states.
 
     @property
-    def stepped(self) -> bool:
+    def has_taken_step(self) -> bool:
         return self._machine.state in STEPPED
 
     @property
@@ -113,7 +113,7 @@ class Resumption:
 
     def read(self, path: Path, place: Path) -> None:
         """Call for each read while `awaits_read`. The ledger knows the file as `path`, and it is now at `place`."""
-        has_stepped = self.stepped
+        has_stepped = self.has_taken_step
         is_recorded = self._evidence.record_read(path, place, has_stepped=has_stepped)
         # A read after a step is only recorded. `find_resume` judges it later, by the weights.
         if is_recorded and not has_stepped:
@@ -135,7 +135,7 @@ class Resumption:
         """Return an error to report in place of `error`, such as a refusal, or None to let the script's end stand."""
         succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
         try:
-            if self.stepped:
+            if self.has_taken_step:
                 return self._ended_after_steps(error, succeeded=succeeded)
             if self.workers_have_stepped():
                 return self._ended_after_workers(error, succeeded=succeeded)
@@ -182,7 +182,7 @@ class Resumption:
         resume = self._describe_reads(reads)
         weights_differ = False
         # If zrun has chosen the checkpoint, or the read came late, the read counts only once the weights match.
-        if resume is not None and comparable and (resume.by_zrun or resume.after_warm_up):
+        if resume is not None and comparable and (resume.is_caused_by_zrun or resume.after_warm_up):
             weights_differ = not self._verifier.is_loaded(resume)
 
         response = self._handle(events.ReadsExamined(resume, weights_differ, self._evidence.is_told_to_load))
@@ -202,8 +202,8 @@ class Resumption:
 
         Return a resume from the passed checkpoint, so that the verifier finds out whether the weights are the same.
         """
-        checkpoint = self._handover.passed
-        if checkpoint is None or not self._evidence.has_read_lookalike or self.stepped:
+        checkpoint = self._handover.passed_checkpoint
+        if checkpoint is None or not self._evidence.has_read_lookalike or self.has_taken_step:
             return None
         return self._describe_own_resume(checkpoint.path, [SaveId(checkpoint.attempt, checkpoint.step)])
 
@@ -213,7 +213,7 @@ class Resumption:
 
     # What zrun chooses for a framework or a captured loop
 
-    def expect(self, checkpoint: Path, reload: Reload | None) -> None:
+    def schedule_resume_check(self, checkpoint: Path, reload: Reload | None) -> None:
         """Have the verifier check the coming resume from `checkpoint`, and call `reload` if the weights differ."""
         save = self._evidence.newest_save_in(checkpoint)
         save_ids = [] if save is None else [save]
@@ -224,7 +224,7 @@ class Resumption:
         if save is not None and 0 < self._training.step < save.step and self._handover.is_shared(save.attempt):
             self._training.continue_after(save.step)
             resume = replace(resume, of_later_training=True)
-        self._verifier.expect(replace(resume, reload=reload))
+        self._verifier.schedule_resume_check(replace(resume, reload=reload))
 
     def resumed_elsewhere(self) -> None:
         """Note that zrun has restored its own state."""
@@ -302,15 +302,15 @@ class Resumption:
             case actions.RecordLateLoad():
                 self._ledger.append("warmed-up")
             case actions.RecordRestore():
-                self._training.protection.is_due = True  # the rank must report again how the job is protected
-                self._verifier.expect(None)
+                self._training.protection_reporter.is_due = True  # the rank must report again how the job is protected
+                self._verifier.schedule_resume_check(None)
                 self._ledger.append("resumed")
 
             # While the verifier looks for a resume, it calls `find_resume`.
             case actions.WatchNextUpdate():
                 self._verifier.look_for_resume()
             case actions.StopWatching():
-                self._training.protection.is_due = True
+                self._training.protection_reporter.is_due = True
                 self._verifier.stop_looking_for_resume()
             # Reads with a reference need nothing here, because `find_resume` returns them to the verifier.
             case actions.AcceptReads(has_reference=False):
@@ -327,7 +327,7 @@ class Resumption:
         """Continue the step count from the save that was read, although its weights cannot be verified."""
         step = self._evidence.newest_step_read()
         if step is not None:
-            optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.stepped)
+            optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.has_taken_step)
 
     def _report_start_over(self, path: Path | str, advice: str) -> None:
         self.checkpoints.clear()

@@ -63,13 +63,15 @@ def check_adapters(model: nn.Module) -> None:
             if (adapter := adapter_of(module)) is None:
                 continue
             if (feature := adapter.unsupported()) is not None:
-                raise unsupported(feature)
+                raise unsupported_error(feature)
             # The results are not needed. These calls fail now, rather than at a save, if the internals have changed.
             for read in (adapter.parameters, adapter.weights, adapter.master_weights, adapter.state_dict):
                 list(read())
             adapter.accumulating()
         except (AttributeError, LookupError, TypeError) as error:
-            raise unsupported(f"this version of {type(module).__name__} ({type(error).__name__}: {error})") from error
+            raise unsupported_error(
+                f"this version of {type(module).__name__} ({type(error).__name__}: {error})"
+            ) from error
 
 
 def engine_name(models: Iterable[nn.Module]) -> str | None:
@@ -90,7 +92,7 @@ def needs_adapter(value: Any) -> bool:
     )
 
 
-def unsupported(what: str, hint: str = _WAY_OUT) -> CheckpointError:
+def unsupported_error(what: str, hint: str = _WAY_OUT) -> CheckpointError:
     return CheckpointError(f"Session cannot restore {what}", hint, code=ErrorCode.UNSUPPORTED_ENGINE)
 
 

@@ -27,7 +27,7 @@ _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
 
 def hook(hooks: Patches) -> None:
     """Listen to Python's audit event `subprocess.Popen`, which comes just before a process is started."""
-    hooks.listen(Guard("the take-over of this launch", warn).wrap(_on_popen))
+    hooks.on_audit_events(Guard("the take-over of this launch", warn).wrap(_on_popen))
 
 
 def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:

@@ -83,8 +83,8 @@ def _join_tasks(folder: CommandFolder, store: Any, rank: int, size: int, cores: 
         # A script may pin itself to a share of its cores. Undo that, or the second start would divide the share again.
         with suppress(OSError):
             os.sched_setaffinity(0, cores)
-        # `hand_over` lists the files that this start has created, and returns the variable TASK_FOLDERS.
-        added_variables = task_folders.hand_over(folder.path)
+        # `write_new_paths` lists the files that this start has created, and returns the variable TASK_FOLDERS.
+        added_variables = task_folders.write_new_paths(folder.path)
         script_start.run_again(options, added_variables, is_task=True)
     elif decision != tasks.NOT_TASKS and rank == 0:
         warn(f"srun's tasks stay separate jobs, without snapshots or a common restart, because {decision}")
@@ -129,6 +129,6 @@ def _find_objection(context: CommandContext) -> str:
         return "MPI cannot start twice in one task"
 
     rank = armed_rank()
-    if rank is not None and rank.heartbeat is not None and rank.heartbeat.completed():
+    if rank is not None and rank.heartbeat is not None and rank.heartbeat.completed_step():
         return "a task has already trained alone"
     return ""

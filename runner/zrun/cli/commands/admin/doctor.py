@@ -199,7 +199,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     else:
         logs_note = f"\nthe logs, which are private, are in {scratch}" if keep_logs else ""
         console.put(f"{logs_note}\nthis report is meant for sharing:\n")
-        console.put("\n".join(["```text", *map(console.clean, report.splitlines()), "```"]))
+        console.put("\n".join(["```text", *map(console.escape_control_characters, report.splitlines()), "```"]))
         if file:
             console.put(f"\nit is also in {FILE_NAME}")
     return Exit.DONE if _is_healthy(checks) else Exit.OWN_FAILURE
@@ -261,6 +261,8 @@ def _show(checks: list[CheckResult]) -> None:
         previous_node = check.node
 
         word, style = _LABELS_AND_COLORS[check.weight]
-        console.put(f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.clean(check.text)}")
+        console.put(
+            f"{console.paint(f'{word:>8}', style, sys.stdout)}  {console.escape_control_characters(check.text)}"
+        )
         if check.way_out:
             console.put(f"{'':>8}  -> {check.way_out}")

@@ -168,7 +168,7 @@ def agent(
         alive_file=_path_from_variable(env.ALIVE_FILE),
         requeue=requeue,
         own_env=own_env,
-        refer=refer,
+        referral_address=refer,
     )
     _watch_supervisor(embedded)
     return run_agent(config)

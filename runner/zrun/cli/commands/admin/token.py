@@ -10,7 +10,7 @@ from zrun.cli.options import FILE, FOLDER, coordinator_option, job_argument, jso
 from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_address, read_token, token_from_env
 from zrun.core import env
-from zrun.core.auth.tokens import Grant, Scope, derive
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
 from zrun.core.auth.workload import UID, Workload
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files
@@ -104,7 +104,7 @@ def _derive_for_workload(name: str, uid: str, admin: str, valid: str | None) -> 
         raise UsageError("a workload's token needs the job's name and a uid", "zrun token NAME --workload UID")
     if not admin:
         raise UsageError("the admin token is not known", f"set {env.TOKEN_FILE}, or pass --dir")
-    return derive(admin, Workload(name, uid).grant(_expiry_time(valid)))
+    return derive_scoped_token(admin, Workload(name, uid).grant(_expiry_time(valid)))
 
 
 def _expiry_time(valid: str | None) -> int:
@@ -116,10 +116,10 @@ def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str
     """Return a token for `scope` that lasts for the duration `valid`."""
     expires_at = _expiry_time(valid)
     if scope is not Scope.WORKER:
-        return derive(admin, Grant(scope, until=expires_at))
+        return derive_scoped_token(admin, Grant(scope, expires_at=expires_at))
     if not JOB_ID.fullmatch(job):
         raise UsageError("a worker token requires a job", "pass the full job id: zrun token JOB --scope worker")
-    return derive(admin, Grant(scope, job, expires_at))
+    return derive_scoped_token(admin, Grant(scope, job, expires_at))
 
 
 def _read_admin_token(target: Target) -> str:

@@ -55,7 +55,7 @@ def import_(
     console.put(report["path"])
     # `components` maps each component to its key in the source, such as {"model": "ema"}.
     parts = [name if key in {name, "."} else f"{name} (from {key})" for name, key in report["components"].items()]
-    console.say(console.clean(f"zrun: imported step {report['step']}: {', '.join(parts)}"))
+    console.say(console.escape_control_characters(f"zrun: imported step {report['step']}: {', '.join(parts)}"))
     if report["left_out"]:
         console.say(console.one_line(f"zrun: not imported: {', '.join(report['left_out'])}"))
     console.say(f"  start from it: zrun launch job.yaml --set {shlex.quote('checkpoint.resume=' + report['path'])}")
@@ -70,7 +70,7 @@ def export(source: StoragePath, target: Path, options: dict[str, Any], *, as_jso
         for file, size in report["files"].items():
             console.put(f"{target / file}  {console.size(size)}")
     for warning in report["warnings"]:
-        console.say(console.clean(f"zrun: {warning}"))
+        console.say(console.escape_control_characters(f"zrun: {warning}"))
 
 
 def _converter() -> tuple[list[str], dict[str, str] | None]:
@@ -114,7 +114,9 @@ def convert(command: str, source: StoragePath, target: Path, **options: Any) -> 
         report: dict[str, Any] = json.load(report_file)
 
     if "error" in report:
-        error = ZrunError(console.clean(report["error"]), console.clean(report["hint"]))
+        error = ZrunError(
+            console.escape_control_characters(report["error"]), console.escape_control_characters(report["hint"])
+        )
         error.exit_code = Exit(report["exit"])
         raise error
     return report

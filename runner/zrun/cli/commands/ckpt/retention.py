@@ -1,6 +1,6 @@
 """`zrun ckpt pin|unpin|prune`: checkpoint retention, using the same policy as the ranks.
 
-`prune` deletes two kinds of thing. Each checkpoint gets a RetentionDecision, which has it as `found` and says whether
+`prune` deletes two kinds of thing. Each checkpoint gets a RetentionDecision, which has it as `checkpoint_info` and says whether
 to keep it. A *leftover* is what a failed save has left. It is deleted by age, unless it holds files that zrun has not
 written.
 """
@@ -108,7 +108,7 @@ def prune(
     old_leftovers = [leftover for leftover in leftovers if leftover.age_s >= age_s and not find_added(leftover.path)]
 
     # A dry run reports the planned deletions, and a real run those that have succeeded.
-    deleted_paths = {decision.found.path for decision in decisions if not decision.keep} | {
+    deleted_paths = {decision.checkpoint_info.path for decision in decisions if not decision.keep} | {
         leftover.path for leftover in old_leftovers
     }
     errors: dict[StoragePath, str] = {}
@@ -155,12 +155,13 @@ def _delete(
     errors: dict[StoragePath, str] = {}
     # Each entry has a path, its size, and a function that deletes it and returns whether it has.
     deletions: list[tuple[StoragePath, int, Callable[[], object]]] = [  # the oldest first
-        (decision.found.path, _bytes(decision), partial(pruning.delete, directory, [decision]))
+        (decision.checkpoint_info.path, _bytes(decision), partial(pruning.delete, directory, [decision]))
         for decision in reversed(decisions)
         if not decision.keep
     ]
     deletions += [
-        (leftover.path, leftover.bytes, partial(pruning.clear, directory, leftover)) for leftover in old_leftovers
+        (leftover.path, leftover.bytes, partial(pruning.delete_leftover, directory, leftover))
+        for leftover in old_leftovers
     ]
 
     with progress_bar("deleting", sum(size for _, size, _ in deletions)) as advance:
@@ -175,19 +176,19 @@ def _delete(
 
 
 def _bytes(decision: RetentionDecision) -> int:
-    return decision.found.manifest.bytes if decision.found.manifest else 0
+    return decision.checkpoint_info.manifest.bytes if decision.checkpoint_info.manifest else 0
 
 
 def _checkpoint_row(
     decision: RetentionDecision, deleted_paths: set[StoragePath], errors: dict[StoragePath, str]
 ) -> dict[str, Any]:
     reason = decision.reason
-    if not decision.keep and decision.found.path not in deleted_paths:
-        reason = errors.get(decision.found.path, "being read")
+    if not decision.keep and decision.checkpoint_info.path not in deleted_paths:
+        reason = errors.get(decision.checkpoint_info.path, "being read")
     return {
-        "step": decision.found.step,
-        "path": str(decision.found.path),
-        "deleted": decision.found.path in deleted_paths,
+        "step": decision.checkpoint_info.step,
+        "path": str(decision.checkpoint_info.path),
+        "deleted": decision.checkpoint_info.path in deleted_paths,
         "bytes": _bytes(decision),
         "reason": reason,
     }

@@ -18,7 +18,7 @@ from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.client.stored import check_own, read_spec
 from zrun.coordinator.api.responses import BatchContents
-from zrun.core.batches.batch_id import names_content
+from zrun.core.batches.batch_id import is_content_id
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath, parse_location
@@ -122,7 +122,7 @@ def _replay(target: Target, batch: str, debug: bool) -> int:
     from zrun.launch.replay import replay_batch
 
     # An id that is derived from a batch's content means that zrun has only observed it, and cannot produce it again.
-    if names_content(batch):
+    if is_content_id(batch):
         raise UsageError("only a batch of a zrun.worker.Loader can be replayed", f"list its samples with --id {batch}")
 
     folder, checkpoints, quarantined = _locate(target)

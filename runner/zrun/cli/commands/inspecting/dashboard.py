@@ -41,10 +41,10 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
     target = None if all_runs and not job and not coordinator else _select(job, coordinator)
     # Prefer the live dashboard, unless an option asks for the read-only one. A job's own coordinator still responds for
     # a few seconds after the job has ended, so for such a job only a standalone one (`target.coordinator`) is asked.
-    if target is not None and not all_runs and port is None and (target.coordinator or not target.final()):
+    if target is not None and not all_runs and port is None and (target.coordinator or not target.has_final_state()):
         try:
             with target.live_client() as client:
-                print_url(client.address, client.page)
+                print_url(client.address, client.dashboard_login_url)
                 return 0
         except (UnreachableError, NotAllowedError):
             # That is an error if the coordinator should be running. Otherwise serve the run's files.

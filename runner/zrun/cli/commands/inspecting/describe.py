@@ -21,7 +21,7 @@ def describe(target: Target, as_json: bool) -> int:
     spec = read_json(target.folder.spec_json) if target.folder else {}
     folder = str(target.folder.root) if target.folder else None
     comparison = _compare_with_plan(target, status["measured"])
-    attributes = (read_json(target.folder.attributes) if target.folder else None) or None
+    attributes = (read_json(target.folder.attributes_report_file) if target.folder else None) or None
 
     if as_json:
         details: dict[str, Any] = {"dir": folder, "plan": comparison, "attributes": attributes}

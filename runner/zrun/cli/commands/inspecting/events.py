@@ -89,7 +89,7 @@ def _story_formatter() -> Callable[[dict[str, Any]], str]:
     story = Story()
 
     def format_line(record: dict[str, Any]) -> str:
-        text = story.tell(record)
+        text = story.format_record(record)
         return text and f"{record.get('ts', '')}  {console.one_line(text, _LONGEST)}"
 
     return format_line
@@ -102,5 +102,10 @@ def format_record(record: dict[str, Any]) -> str:
     because = record.get("because")
     label = f"#{number}" if number is not None else ""
     cause = f"because #{because}" if because and isinstance(because, int) else ""
-    parts = (timestamp, f"{label} {cause}".strip(), record_name(record), console.clean(format_fields(record)))
+    parts = (
+        timestamp,
+        f"{label} {cause}".strip(),
+        record_name(record),
+        console.escape_control_characters(format_fields(record)),
+    )
     return "  ".join(part for part in parts if part)

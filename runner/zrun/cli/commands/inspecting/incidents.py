@@ -49,18 +49,18 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     detail = decode(IncidentSummary, with_evidence)
     console.put(f"incident {number} in attempt {detail['attempt'] or '?'}: {_cost(detail)}")
     for text in format_cause(detail):
-        console.put(console.clean(text))
+        console.put(console.escape_control_characters(text))
     decision = without_cause(detail["decision"], detail["headline"])
     resolution = without_cause(detail["resolution"] or "", detail["headline"])
     # The resolution may end by repeating the decision, which has a line of its own.
     resolution = resolution.removesuffix(decision).rstrip(": ")
     for label, text in (("decided", decision), ("then", resolution), ("cost", itemize_cost(detail["cost"]))):
         if text:
-            console.put(console.clean(f"  {label:<10}{text}"))
+            console.put(console.escape_control_characters(f"  {label:<10}{text}"))
 
     if folder is not None and folder.is_dir():
         if (roll_call := folder / "roll-call.txt").is_file():
-            console.put("\n" + console.clean(roll_call.read_text(errors="replace")).rstrip())
+            console.put("\n" + console.escape_control_characters(roll_call.read_text(errors="replace")).rstrip())
         names = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
         console.put(f"\nevidence in {folder}: {', '.join(names) or 'none'}")
     return 0

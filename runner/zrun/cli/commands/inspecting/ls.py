@@ -113,7 +113,7 @@ def _parse_states(text: str) -> set[str]:
 
 
 def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
-    for entry in registry.known():
+    for entry in registry.list_runs():
         # While a command's job has a launch running below it, only the launch is listed.
         if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):
             try:

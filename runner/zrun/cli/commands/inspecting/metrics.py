@@ -117,5 +117,5 @@ def _cell(value: Value) -> Value:
 
 def _text_cell(text: str) -> str:
     """Put an apostrophe before text that a spreadsheet might read as a formula, a number or a date."""
-    shown = console.clean(text) if sys.stdout.isatty() else text
+    shown = console.escape_control_characters(text) if sys.stdout.isatty() else text
     return shown if not shown or shown[0].isalpha() else f"'{shown}"

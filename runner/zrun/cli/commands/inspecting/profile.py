@@ -44,12 +44,14 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
 
     if recording.state != "done":
         verb = "refused to record" if recording.state == "refused" else "could not record"
-        raise ZrunError(f"rank {rank} {verb} a profile: {console.clean(recording.why)}", "see `zrun status`")
+        raise ZrunError(
+            f"rank {rank} {verb} a profile: {console.escape_control_characters(recording.why)}", "see `zrun status`"
+        )
     if as_json:
         console.put_json(msgspec.to_builtins(recording))
     else:
         for line in describe_profile(recording):
-            console.put(console.clean(line))
+            console.put(console.escape_control_characters(line))
     return 0
 
 

@@ -52,7 +52,10 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
     else:
         for group in groups:
             console.put(f"rank {', '.join(map(str, group['ranks']))}:")
-            console.put("\n".join(f"    {console.clean(row)}" for row in str(group["stack"]).splitlines()) + "\n")
+            console.put(
+                "\n".join(f"    {console.escape_control_characters(row)}" for row in str(group["stack"]).splitlines())
+                + "\n"
+            )
     return 0
 
 

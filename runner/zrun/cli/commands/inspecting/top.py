@@ -26,7 +26,7 @@ def top(target: Target, as_json: bool) -> int:
     """
     status_json = target.status_json()
     # A job that has finished, or that waits for Slurm, has no coordinator to serve the live screen.
-    if target.final() or "slurm_job" in status_json:
+    if target.has_final_state() or "slurm_job" in status_json:
         if as_json:
             output_console.put_json(status_json)
         else:
@@ -54,7 +54,7 @@ def _follow(target: Target) -> int:
 
     from zrun.cli.output.top import render_screen
 
-    console = Console(no_color=not output_console.coloured(sys.stdout), highlight=False)
+    console = Console(no_color=not output_console.supports_colour(sys.stdout), highlight=False)
     view = _fetch_view(target)
     updated_at = time.monotonic()
     if not sys.stdout.isatty():
@@ -71,7 +71,7 @@ def _follow(target: Target) -> int:
                 view = _fetch_view(target)
                 updated_at = time.monotonic()
             except UnreachableError:
-                if target.final():
+                if target.has_final_state():
                     break
                 if silent_s > PATIENCE_S:
                     raise

@@ -103,7 +103,7 @@ def drill(
     _check(request.spec, asked_faults)
     request = replace(
         request,
-        within_s=parse_duration(within) if within is not None else None,
+        time_limit_s=parse_duration(within) if within is not None else None,
         steps=steps or 0,
         protects_files=_can_protect_files(request),
         caches=_caches(),
@@ -195,8 +195,8 @@ def _bar() -> Iterator[Callable[[str, int], None]]:
 
 def _show(outcome: report.Report) -> None:
     for line in report.heading(outcome):
-        console.put(console.clean(line))
+        console.put(console.escape_control_characters(line))
     if outcome.outcomes:
-        console.put(console.clean(console.table(report.HEAD, report.rows(outcome))))
+        console.put(console.escape_control_characters(console.table(report.HEAD, report.rows(outcome))))
     for line in report.format_summary(outcome):
-        console.put(console.clean(line))
+        console.put(console.escape_control_characters(line))

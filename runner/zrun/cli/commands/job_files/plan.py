@@ -44,7 +44,7 @@ def measure_nodes(spec: JobSpec, runs_dir: Path, address: str) -> Measurement:
     benchmark = build_benchmark_job(spec)
     with Client(address, token_from_env(), timeout_s=30.0) as client:
         folder = runs.make_folder(runs_dir, benchmark.name)
-        variables, _ = env.without_launchers(env.snapshot())
+        variables, _ = env.without_launcher_variables(env.snapshot())
         body = {
             "spec": spec_to_dict(benchmark),
             "run_dir": str(folder.root),
@@ -201,7 +201,9 @@ def _measure_links(
     else:
         ranks = _local_ranks(inputs)
         console.say(f"zrun: timing collectives between {ranks} local ranks, about half a minute")
-        measurement = benchmarks.measure(ranks, context.python, context.workdir, planning.rank_env(context.env))
+        measurement = benchmarks.measure_local_links(
+            ranks, context.python, context.workdir, planning.rank_env(context.env)
+        )
         if inputs.world and inputs.ranks_per_node and inputs.world > inputs.ranks_per_node:
             console.say("zrun: to measure links between nodes, run `zrun plan FILE --measure --coordinator URL`")
 
@@ -237,4 +239,4 @@ def _show(estimate: dict[str, Any]) -> None:
     rows = console.table(table.COLUMNS, table.format_rows(estimate))
     console.put("\n".join([*table.format_heading(estimate), "", rows, ""]))
     for line in table.format_footer(estimate):
-        console.put(console.clean(line))
+        console.put(console.escape_control_characters(line))

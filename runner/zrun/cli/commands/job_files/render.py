@@ -64,12 +64,12 @@ def render_job(
     export_secrets(spec, job_input.from_files)
 
     if target == "slurm":
-        request = replace(job_input.for_batch_script(spec, find_executable()), options=options)
+        request = replace(job_input.for_batch_script(spec, find_executable()), scheduler_options=options)
     else:
         # A Kubernetes pod cannot read the env files, so their variables become options. Secrets come from a Secret.
         names = [name for name in job_input.from_files if name not in spec.secret_names]
         launch_options = forward_options((*names, *variables), (), overrides)
-        request = RenderRequest(spec, file.absolute(), find_executable(), launch_options, options=options)
+        request = RenderRequest(spec, file.absolute(), find_executable(), launch_options, scheduler_options=options)
     rendering: RenderResult = import_module(f"zrun.render.{target}").render(request)
     return rendering
 

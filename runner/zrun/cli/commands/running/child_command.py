@@ -26,7 +26,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.strings.secret_references import reveal_words
 from zrun.launch.signal_queue import SignalQueue
-from zrun.launch.supervisor.process import become_subreaper, reap
+from zrun.launch.supervisor.process import become_subreaper, reap_children
 from zrun.spec.job import JobSpec
 from zrun.spec.launchers.translate import LAUNCHERS
 
@@ -73,10 +73,10 @@ def _run_child(spec: JobSpec, runs_dir: Path) -> int:
             child = _start(words, env.snapshot() | injection.variables(folder, env.snapshot()))
             status, ending_signal = _follow(child, folder, signals)
             # Under srun, another task's exit may bring a SIGTERM, which must not replace our exit code.
-            signals.protect_exit_code(folder.ended())
+            signals.protect_exit_code(folder.requested_exit_status())
 
-        # `ended` has an exit code if a launch or a signal has asked to end the whole command early.
-        if (end_code := folder.ended()) is not None:
+        # `requested_exit_status` has an exit code if a launch or a signal has asked to end the whole command early.
+        if (end_code := folder.requested_exit_status()) is not None:
             processes.end_command(ending_signal)
             # This stores the status in each launch's run directory, so that the next command knows whether to resume.
             processes.close_launches(folder, end_code)
@@ -128,27 +128,29 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
             if number not in _ENDING_SIGNALS:
                 continue  # SIGCHLD only wakes this loop, and SIGHUP is ignored
             first_signal = first_signal or number
-            if folder.relay(number):
+            if folder.relay_signal(number):
                 continue  # the running launches have got the signal, so wait for them to stop
 
             # No launch is running, so end the command at once.
-            folder.end(processes.status_after(number))
+            folder.request_exit(processes.status_after(number))
             if number == signal.SIGINT and _is_in_foreground():
                 return _CommandEnd()  # the terminal has sent Ctrl-C to the command too, and it must not arrive twice
             return _CommandEnd(ending_signal=number)
 
         # This collects the command's orphans too, and so has to fill in what `child.poll()` would.
-        for pid, status in reap():
+        for pid, status in reap_children():
             if pid == child.pid:
                 child.returncode = status
         escapes.look()
 
-        if folder.running():  # a launch is still running
+        if folder.running_takeovers():  # a launch is still running
             continue
         if first_signal is not None:
-            folder.end(processes.status_after(first_signal))  # even if the launch has just succeeded
+            folder.request_exit(processes.status_after(first_signal))  # even if the launch has just succeeded
         # A command that has exited may have left a launcher in the background, whose launch is yet to begin.
-        if folder.ended() is not None or (child.returncode is not None and not processes.is_launching()):
+        if folder.requested_exit_status() is not None or (
+            child.returncode is not None and not processes.is_launching()
+        ):
             return _CommandEnd(child.returncode or 0, signal.SIGTERM)
 
 

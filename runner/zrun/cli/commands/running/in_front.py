@@ -48,7 +48,7 @@ def leave_resume_to_launches(command: Command) -> Command:
     if command.resume:
         # A launch's job is named after its command's job, with a suffix.
         name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
-        is_for_launch = spec.may_launch and name.startswith(f"{spec.name}-")
+        is_for_launch = spec.may_run_own_launcher and name.startswith(f"{spec.name}-")
     elif command.resume is not None and spec.once_per_node:
         earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too
         # Its own job has something to resume if an earlier run has trained, or was started by this very command.

@@ -40,7 +40,7 @@ from zrun.client.stored import read_state
 from zrun.core import env, support
 from zrun.core.errors import Exit, SpecError, UsageError
 from zrun.core.states import JobState
-from zrun.core.strings.secret_references import hide, reveal
+from zrun.core.strings.secret_references import replace_secrets_with_references, resolve_secret_references
 from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
 from zrun.formats import other_runs
 from zrun.launch import command_record, runs, slurm_runs
@@ -48,7 +48,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched
 from zrun.launch.start.cluster import submit_run
-from zrun.launch.start.embedded import Origin, PreparedRun, hand_over, prepare_run
+from zrun.launch.start.embedded import Origin, PreparedRun, prepare_run, switch_to_earlier_run
 from zrun.launch.start.unused_fields import Way, find_unused
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.streams.layout import Layout
@@ -67,17 +67,17 @@ class LaunchOptions:
 
     detach: bool = False
     as_json: bool = False
-    on: str = "local"
-    agents: str | None = None
+    backend_name: str = "local"
+    agent_command_prefix: str | None = None
     """Command prefix that starts an agent on every node, in shell syntax."""
     agent_zrun: str = ""
     backend: Backend | None = None
-    """Replaces the backend that `on` selects."""
+    """Replaces the backend that `backend_name` selects."""
     token: str = ""
     """The run's token, if other nodes already have it."""
-    ranks: LocalRanks | None = None
+    shown_ranks: LocalRanks | None = None
     """Whose output to show instead of rank 0's."""
-    layout: Layout | None = None
+    output_layout: Layout | None = None
     """In the torchrun form, where the ranks' streams go. None shows their logs with a prefix."""
     join_timeout_s: float | None = None
     """Set if other nodes join by themselves."""
@@ -167,7 +167,7 @@ def launch(
     allocation = slurm_job.from_env()
     # The batch script of `zrun resume` runs the run's stored job, and does not read the file.
     if allocation and resume and run_dir and (resumed := _find_resumed_job(run_dir)):
-        options = LaunchOptions(on="slurm", agents=agents, agent_zrun=agent_zrun)
+        options = LaunchOptions(backend_name="slurm", agent_command_prefix=agents, agent_zrun=agent_zrun)
         return launch_embedded(resumed, JobFile(run_dir, resumed, allocation, resume=resume), options)
 
     overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
@@ -185,7 +185,9 @@ def launch(
     if on is None:
         on = "local" if agents else default_target(spec)
     address = coordinator or env.get(env.COORDINATOR)
-    options = LaunchOptions(detach=detach, as_json=as_json, on=on, agents=agents, agent_zrun=agent_zrun)
+    options = LaunchOptions(
+        detach=detach, as_json=as_json, backend_name=on, agent_command_prefix=agents, agent_zrun=agent_zrun
+    )
     _warn_of_unused_fields(spec, options, address)
 
     agents_have_own_zrun = agent_zrun or on == "kubernetes" or address
@@ -205,7 +207,10 @@ def launch(
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
     # Keep the file's text, without secrets, for `_find_earlier_text` after a requeue.
     if allocation is not None and not stdin:
-        job_file = replace(job_file, source=(file.absolute(), hide(job_input.text, env.select(spec.secrets))))
+        job_file = replace(
+            job_file,
+            source=(file.absolute(), replace_secrets_with_references(job_input.text, env.select(spec.secrets))),
+        )
 
     if on == "kubernetes":
         from zrun.cli.launcher.kubernetes import run_pod
@@ -213,8 +218,8 @@ def launch(
         return run_pod(job_file, address, once)
     if address:
         target, continued = submit_run(job_file, address, attach=attach, once=once)
-        # A viewer that is not the `owner` only detaches at Ctrl-C, and leaves the job running.
-        return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=continued).run()
+        # A viewer that is not the `owns_job` only detaches at Ctrl-C, and leaves the job running.
+        return Viewer(target, owns_job=False, as_json=as_json, detach=detach, has_earlier_attempts=continued).run()
     return launch_embedded(spec, job_file, options)
 
 
@@ -236,8 +241,10 @@ def _print_spec(spec: JobSpec, *, as_json: bool) -> None:
 
 
 def _warn_of_unused_fields(spec: JobSpec, options: LaunchOptions, coordinator: str) -> None:
-    allocated_nodes = slurm_job.node_count() if options.on == "slurm" else 0
-    for text in find_unused(spec, _find_way(options.on, options.agents, coordinator), allocated_nodes):
+    allocated_nodes = slurm_job.node_count() if options.backend_name == "slurm" else 0
+    for text in find_unused(
+        spec, _find_way(options.backend_name, options.agent_command_prefix, coordinator), allocated_nodes
+    ):
         console.say(f"zrun: warning: {text}", "yellow")
 
 
@@ -263,12 +270,12 @@ def _find_resumed_job(runs_dir: Path) -> JobSpec | None:
 def _find_earlier_text(file: Path, run_dir: Path | None) -> str | None:
     """Return the text that the job file had in this Slurm job's earlier allocations, if it differs from today's."""
     allocation = slurm_job.from_env()
-    if allocation is None or not allocation.restarts:
+    if allocation is None or not allocation.requeue_count:
         return None
 
     text = slurm_runs.find_job_file(run_dir or default_runs_folder(file.absolute().parent), file.absolute())
     with suppress(SpecError):  # the file may be gone
-        if text is not None and reveal(text, env.snapshot()) == read_source(file).text:
+        if text is not None and resolve_secret_references(text, env.snapshot()) == read_source(file).text:
             return None
     if text is not None:
         console.say(f"zrun: {file} has changed since Slurm job {allocation.id} began, which runs it as it was then")
@@ -295,7 +302,7 @@ def _submit_to_slurm(job_input: JobInput, job_file: JobFile, options: LaunchOpti
             task_spec = msgspec.structs.replace(task_spec, active_python=spec.active_python)
         task_spec = inherited.inherit_non_utf8(task_spec)
         # Slurm has not assigned a job id yet.
-        task_job_files.append(replace(job_file, spec=task_spec, slurm=slurm_job.SlurmJob("", task=task)))
+        task_job_files.append(replace(job_file, spec=task_spec, slurm=slurm_job.SlurmJob("", array_task=task)))
 
     agent_flags = _forward_agent_flags(options)
     request = job_input.for_batch_script(spec, find_executable(), [*_forward_launch_flags(job_file), *agent_flags])
@@ -315,8 +322,8 @@ def _forward_launch_flags(job_file: JobFile) -> list[str]:
 
 def _forward_agent_flags(options: LaunchOptions) -> list[str]:
     flags = []
-    if options.agents:
-        flags += ["--agents", options.agents]
+    if options.agent_command_prefix:
+        flags += ["--agents", options.agent_command_prefix]
     if options.agent_zrun:
         flags += ["--agent-zrun", options.agent_zrun]
     return flags
@@ -352,23 +359,27 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
        nothing, and returns None if that run has already succeeded.
     2. The Viewer calls `run.start`, which starts the supervisor, and shows the job until it ends.
     3. A rank of a new run may recognize an unfinished run's training. It then notes that run's id, and fails.
-       `hand_over` returns an origin that resumes that run, with which this function begins again.
+       `switch_to_earlier_run` returns an origin that resumes that run, with which this function begins again.
     4. Under Slurm, the exit code is adjusted, because PREEMPTED makes the batch script requeue the job.
     """
     if problem := support.os_problem():
         raise UsageError(problem)
-    if options.on == "slurm":
+    if options.backend_name == "slurm":
         spec = fit_to_allocation(spec)
-    backend = options.backend or replace(select_backend(options.on, options.agents, spec), program=options.agent_zrun)
+    backend = options.backend or replace(
+        select_backend(options.backend_name, options.agent_command_prefix, spec), program=options.agent_zrun
+    )
 
-    run = prepare_run(spec, origin, backend, options.observer, token=options.token, is_local=options.on == "local")
+    run = prepare_run(
+        spec, origin, backend, options.observer, token=options.token, is_local=options.backend_name == "local"
+    )
     if run is None:
         return Exit.DONE
 
     # With a fixed port, other nodes join by themselves. The watch stops the job if they do not come.
     join_watch = JoinWatch(run.spec, options.join_timeout_s) if backend.port else None
     code = _follow(run, origin, backend, join_watch, options)
-    if code == Exit.FAILED and isinstance(origin, JobFile) and (successor := hand_over(origin, run.folder)):
+    if code == Exit.FAILED and isinstance(origin, JobFile) and (successor := switch_to_earlier_run(origin, run.folder)):
         return launch_embedded(spec, successor, options)
 
     if read_state(run.folder) == JobState.SUCCEEDED:
@@ -378,7 +389,7 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
         join_watch.raise_if_locked_out()
     if slurm_record.is_stop_requested(run.folder):  # the batch script must not requeue the job
         return Exit.STOPPED if code == Exit.PREEMPTED else code
-    return code_for_slurm(code, run.folder) if options.on == "slurm" else code
+    return code_for_slurm(code, run.folder) if options.backend_name == "slurm" else code
 
 
 def _follow(
@@ -386,26 +397,26 @@ def _follow(
 ) -> int:
     spec = run.spec
     preempt_signals = list(spec.preempt.signals)
-    if options.on == "slurm":
+    if options.backend_name == "slurm":
         preempt_signals.append("USR1")  # the batch script asks for it before the time limit
 
     return Viewer(
         Target(run.folder.job, spec.name, run.folder),
-        owner=True,
+        owns_job=True,
         heading=run.heading,
-        ranks=options.ranks,
-        streams=Passthrough(options.layout) if options.layout is not None else None,
+        shown_ranks=options.shown_ranks,
+        output_passthrough=Passthrough(options.output_layout) if options.output_layout is not None else None,
         join_watch=join_watch,
-        gives_way=partial(_gives_way, origin, run),
+        should_omit_verdict=partial(_gives_way, origin, run),
         preempt_signals=resolve_signals(preempt_signals),
         passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
-        task=TaskSignals(backend.node) if spec.is_task else None,
-        term_stops=backend.term_stops,
+        srun_task_signals=TaskSignals(backend.node) if spec.is_task else None,
+        asks_slurm_on_sigterm=backend.term_stops,
         as_json=options.as_json,
         detach=options.detach,
-        continued=run.choice.folder is not None,
+        has_earlier_attempts=run.choice.folder is not None,
         start=run.start,
-        host=options.observer.host,
+        host_run_folder=options.observer.host,
     ).run()
 
 
@@ -420,7 +431,7 @@ def _gives_way(origin: Origin, run: PreparedRun) -> bool:
         return bool(other_runs.read_match(run.folder))
     if run.spec.nodes_max > 1:
         return False
-    return has_only_launched(run.folder) or (run.choice.unasked and origin.was_refused())
+    return has_only_launched(run.folder) or (run.choice.is_implicit_resume and origin.was_refused())
 
 
 def resolve_signals(names: list[str]) -> frozenset[int]:

@@ -85,7 +85,7 @@ def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFol
 
 
 def _known_runs() -> list[RunFolder]:
-    return [RunFolder(entry.folder) for entry in registry.known() if entry.folder.is_dir()]
+    return [RunFolder(entry.folder) for entry in registry.list_runs() if entry.folder.is_dir()]
 
 
 def _state(folder: RunFolder) -> str:
@@ -94,7 +94,7 @@ def _state(folder: RunFolder) -> str:
 
 def _ended_at(folder: RunFolder) -> float:
     """Return when the run ended. One that was cancelled in Slurm's queue may have no verdict, or an old one."""
-    files = (folder.verdict, slurm_record.locate(folder))
+    files = (folder.verdict_file, slurm_record.locate(folder))
     return max((file.stat().st_mtime for file in files if file.exists()), default=math.inf)
 
 
@@ -137,7 +137,7 @@ def _describe(removal: Removal) -> dict[str, Any]:
         "state": _state(folder),
         "dir": str(folder.root),
         "bytes": removal.freed_bytes,
-        "kept": [{"path": str(path), "reason": obstacle} for path, obstacle in removal.spared.items()],
+        "kept": [{"path": str(path), "reason": obstacle} for path, obstacle in removal.kept_path_reasons.items()],
         "only_copies": [asdict(only_copy) | {"path": str(only_copy.path)} for only_copy in only_copies],
         "deleted": False,
     }

@@ -80,7 +80,7 @@ def resume(
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
         _ask_coordinator(target, allow_changed, rollback)
-        return Viewer(target, owner=False, as_json=as_json, detach=detach, continued=True).run()
+        return Viewer(target, owns_job=False, as_json=as_json, detach=detach, has_earlier_attempts=True).run()
 
     # If the run cannot be resumed from here, the error suggests another command, with these flags.
     typed_options = [("step", step), ("skip-batches", skip_batches), *(("allow-changed", key) for key in allow_changed)]
@@ -163,13 +163,13 @@ def _resume_embedded(
         console.say("zrun: waiting for the other nodes; run their original commands again")
     code = Viewer(
         target,
-        owner=True,
+        owns_job=True,
         preempt_signals=resolve_signals(stored["preempt"]["signals"]),
         passed_signals=to_numbers(stored["torchrun"]["signals"] if stored["torchrun"] else ()),
-        term_stops=backend.term_stops,
+        asks_slurm_on_sigterm=backend.term_stops,
         as_json=as_json,
         detach=detach,
-        continued=True,
+        has_earlier_attempts=True,
         start=make_starter(folder, begun=lambda: None),
     ).run()
     if read_state(folder) == JobState.SUCCEEDED:

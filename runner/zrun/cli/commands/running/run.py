@@ -97,7 +97,7 @@ def run(ctx: click.Context) -> int:
     except (Wrong, UsageError, SpecError, NotAllowedError) as error:
         # Under srun, the other nodes' tasks would wait for this one, so end the whole Slurm step.
         if (nodes := options.get("nnodes", "1")) != "1":
-            atexit.register(slurm_job.end_step, nodes)  # after the message has been printed
+            atexit.register(slurm_job.terminate_other_tasks, nodes)  # after the message has been printed
         if isinstance(error, Wrong):
             raise UsageError(error.message, error.suggestion) from None
         raise
@@ -110,7 +110,7 @@ def read_request(
     overrides = [value for name, value in pairs if name == "set"]
     # The Translation collects the job's fields. A whole command runs once, with the programs on the user's PATH.
     translation = Translation([], Path.cwd(), env.snapshot(), once_per_node=form is Form.COMMAND)
-    translation.follows_path = translation.once_per_node
+    translation.uses_shell_path = translation.once_per_node
     if form is not Form.LAUNCHER:
         return torchrun_form.read_command(options, overrides, program, translation)
     # `read_command` would translate the launcher, which must run as it is. So read zrun's options with a dummy

@@ -76,11 +76,11 @@ class Request:
     """A job, with the parts of its command line that concern only this node."""
 
     spec: JobSpec
-    meeting: rendezvous.Rendezvous | None
+    node_rendezvous: rendezvous.Rendezvous | None
     """Where the nodes meet, or None for one node."""
     ranks: LocalRanks
     """The ranks whose output is shown."""
-    layout: Layout | None
+    output_layout: Layout | None
     """Where the ranks' streams go. None shows their logs with a prefix."""
 
 
@@ -137,7 +137,7 @@ def _without(options: dict[str, str], names: Container[str]) -> dict[str, str]:
 
 def _read_rendezvous(options: dict[str, str], max_nodes: int, translation: Translation) -> rendezvous.Rendezvous:
     """Return where the nodes meet, and set the job's fields for the rendezvous's timeouts and id."""
-    meeting = rendezvous.parse(options, max_nodes, translation.ignore)
+    meeting = rendezvous.parse(options, max_nodes, translation.note_ignored_option)
     translation.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
     translation.set("placement.gather", f"{meeting.last_call_s}s")
     if meeting.id:
@@ -217,10 +217,10 @@ def _count_devices(kind: str, translation: Translation) -> str:
 @contextmanager
 def claim_node(request: Request) -> Iterator[rendezvous.Node | None]:
     """Name this node for the duration of the block, if the job has several."""
-    if request.meeting is None:
+    if request.node_rendezvous is None:
         yield None
     else:
-        with rendezvous.claim_node(request.meeting, request.spec.nodes_max) as node:
+        with rendezvous.claim_node(request.node_rendezvous, request.spec.nodes_max) as node:
             yield node
 
 
@@ -230,12 +230,12 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
     `command` chooses between a new run and an earlier one, and `observer` is told the choice.
     """
     spec = with_active_python(request.spec, env.snapshot())
-    layout = request.layout
+    layout = request.output_layout
     if layout is not None:
         layout = create_log_dir(layout, (spec.torchrun and spec.torchrun.run_id) or str(uuid.uuid4()))
-    options = LaunchOptions(ranks=request.ranks, layout=layout, observer=observer)
+    options = LaunchOptions(shown_ranks=request.ranks, output_layout=layout, observer=observer)
 
-    if request.meeting is None or node is None:
+    if request.node_rendezvous is None or node is None:
         inherited.print_warnings(spec_to_dict(spec))
         code = launch_embedded(spec, command, options)
         # The same command resumes its earlier run. A rank refuses that if the script turns out to begin another
@@ -244,8 +244,10 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
             return launch_embedded(spec, command, options)
         return code
 
-    options = replace(options, ranks=replace(request.ranks, node=node.name))
-    return _start_node(spec, replace(command, port=request.meeting.port), request.meeting, node, options)
+    options = replace(options, shown_ranks=replace(request.ranks, node=node.name))
+    return _start_node(
+        spec, replace(command, port=request.node_rendezvous.port), request.node_rendezvous, node, options
+    )
 
 
 def _start_node(
@@ -259,12 +261,12 @@ def _start_node(
     elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
 
-    if not node.first:
+    if not node.hosts_coordinator:
         from zrun.cli.launcher.join import join
 
-        assert options.ranks is not None
+        assert options.shown_ranks is not None
         inherited.print_python(spec_to_dict(spec))
-        return join(spec, meeting, options.ranks, command.runs_dir, options.layout, options.observer)
+        return join(spec, meeting, options.shown_ranks, command.runs_dir, options.output_layout, options.observer)
 
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(

@@ -23,7 +23,7 @@ from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.choice import find_root_cause
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits
 from zrun.decisions.root_cause.growth import attribute_to_growth
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
@@ -100,7 +100,11 @@ def _is_planned_departure(incident: Incident) -> bool:
     """Return whether a node's announced departure explains every failure in the incident."""
     announced = incident.fault is FaultClass.PREEMPTION and incident.verdict is None and incident.suspected is None
     # The weights from ECHO on are those of ranks that have only lost a peer, or that zrun has ended.
-    return announced and not incident.lost_nodes and all(weigh(failure) >= Weight.ECHO for failure in incident.failures)
+    return (
+        announced
+        and not incident.lost_nodes
+        and all(root_cause_weight(failure) >= Weight.ECHO for failure in incident.failures)
+    )
 
 
 def _failures_to_judge(job: Job, incident: Incident) -> list[Failure]:
@@ -143,7 +147,7 @@ def _ran_before(job: Job) -> bool:
 
 def lost_coordinator(job: Job) -> bool:
     """Return whether the coordinator went down together with a node of the current attempt."""
-    return job.policy >= Policy.V4 and job.current is not None and bool(job.current.missing_since_launch)
+    return job.policy >= Policy.V4 and job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
@@ -180,7 +184,7 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     }
 
     lost_again = [node for node in lost_nodes if node in lost_earlier]
-    is_single_node = job.current is None or len(job.current.assignments) == 1
+    is_single_node = job.latest_attempt is None or len(job.latest_attempt.assignments) == 1
     # A single node interrupts no other, so its losses stay unlimited. A Kubernetes pod's do not, because it may be
     # killed for a sudden need of memory at the same point of each attempt, and would then restart forever.
     is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
@@ -199,6 +203,10 @@ def _headline(job: Job, verdict: Verdict) -> str:
         lasted_s = (incident.detected_s or 0.0) + incident.stood_s
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
 
-    is_symptom = verdict.fault is FaultClass.CRASH and verdict.failure and weigh(verdict.failure) is Weight.ECHO
-    awaits_other_nodes = job.current is not None and len(job.current.assignments) > 1 and not job.current.down
+    is_symptom = (
+        verdict.fault is FaultClass.CRASH and verdict.failure and root_cause_weight(verdict.failure) is Weight.ECHO
+    )
+    awaits_other_nodes = (
+        job.latest_attempt is not None and len(job.latest_attempt.assignments) > 1 and not job.latest_attempt.down
+    )
     return PEER_LOST if is_symptom and awaits_other_nodes and not verdict.paths else verdict.headline

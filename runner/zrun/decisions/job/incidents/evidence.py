@@ -14,7 +14,7 @@ from zrun.decisions.job.membership.nodes import is_down, is_lost
 from zrun.decisions.job.recovery.error_patterns import is_in_first_step
 from zrun.decisions.job.state import Incident, Job, Member
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.wire.report import Doing
 
 SETTLE: Final = "settle"
@@ -60,7 +60,12 @@ def awaits_second_rank(job: Job, incident: Incident) -> bool:
     Ranks reach that step at different times, and a second one with the same error would show a bug. A job's `policy` is
     the version of the rules by which its journal is replayed, and those before V8 have no such wait.
     """
-    if job.policy < Policy.V8 or job.current is None or (job.current.world or 0) < 2 or len(incident.failures) != 1:
+    if (
+        job.policy < Policy.V8
+        or job.latest_attempt is None
+        or (job.latest_attempt.world_size or 0) < 2
+        or len(incident.failures) != 1
+    ):
         return False
     failure = incident.failures[0]
     return failure.kind is FailureKind.RAISED and is_in_first_step(job, failure)
@@ -70,12 +75,12 @@ def settle_sooner(context: EventContext, incident: Incident) -> None:
     """Shorten the wait for evidence if the cause is already certain."""
     if awaits_second_rank(context.job, incident):
         return
-    # `weigh` grades a failure, from a likely CAUSE down to an ECHO, which only reports a lost peer.
+    # `root_cause_weight` grades a failure, from a likely CAUSE down to an ECHO, which only reports a lost peer.
     cause = next(
         (
             failure
             for failure in incident.failures
-            if failure.traceback and failure.exception and weigh(failure) is Weight.CAUSE
+            if failure.traceback and failure.exception and root_cause_weight(failure) is Weight.CAUSE
         ),
         None,
     )
@@ -102,9 +107,13 @@ def is_evidence_complete(context: EventContext) -> bool:
 
     own_failures = [failure for failure in incident.failures if failure.kind is not FailureKind.ENDED_BY_US]
     # If every failure so far only follows from another, the cause has yet to be reported.
-    if incident.suspected is None and own_failures and all(weigh(failure) is Weight.ECHO for failure in own_failures):
+    if (
+        incident.suspected is None
+        and own_failures
+        and all(root_cause_weight(failure) is Weight.ECHO for failure in own_failures)
+    ):
         return False
-    names = job.current.nodes if job.current is not None else ()
+    names = job.latest_attempt.nodes if job.latest_attempt is not None else ()
     # The order does not change the result. If the nodes report in their order, `all` ends sooner in reverse.
     return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(names))
 

@@ -20,10 +20,10 @@ from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
     """Record the slow nodes. If a replacement is slow too, its ranks have more work and the old node was fine."""
     job = context.job
-    if job.current is None or event.attempt != job.attempt:
+    if job.latest_attempt is None or event.attempt != job.attempt:
         return
-    job.current.slow = dict(event.nodes)
-    for assignment in filter(None, map(job.current.assignment_of, event.nodes)):
+    job.latest_attempt.slow = dict(event.nodes)
+    for assignment in filter(None, map(job.latest_attempt.assignment_of, event.nodes)):
         if earlier := job.spent.replaced_stragglers.get(assignment.node_rank):
             readmit(context, earlier, f"the same ranks are slow on {assignment.node}")
 
@@ -31,7 +31,12 @@ def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
 def drain_nodes(context: EventContext) -> None:
     """Restart gracefully if a node should leave the running attempt and another can take its place."""
     job = context.job
-    if job.stage is not Stage.RUNNING or job.current is None or job.open_incident is not None or forbids_restarts(job):
+    if (
+        job.stage is not Stage.RUNNING
+        or job.latest_attempt is None
+        or job.open_incident is not None
+        or forbids_restarts(job)
+    ):
         return
 
     unhealthy = _unhealthy(job)
@@ -63,7 +68,7 @@ def drain_nodes(context: EventContext) -> None:
         context.update_incident(incident)
     else:
         node = slow[0].node
-        why = job.current.slow[slow[0].node]
+        why = job.latest_attempt.slow[slow[0].node]
         job.spent.replaced_stragglers[slow[0].node_rank] = node
 
     exclude(context, node, why)
@@ -95,8 +100,8 @@ def _unhealthy(job: Job) -> dict[str, str]:
 
 def _slow(job: Job) -> list[NodeAssignment]:
     """Return the slow nodes, except at a node rank whose node has been replaced for slowness before."""
-    if job.current is None:
+    if job.latest_attempt is None:
         return []
     # `assignment_of` returns None for a node that is not part of the attempt.
-    assignments = filter(None, map(job.current.assignment_of, job.current.slow))
+    assignments = filter(None, map(job.latest_attempt.assignment_of, job.latest_attempt.slow))
     return [assignment for assignment in assignments if assignment.node_rank not in job.spent.replaced_stragglers]

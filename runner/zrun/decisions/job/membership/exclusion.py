@@ -41,9 +41,9 @@ def readmit_all(context: EventContext) -> None:
 
 def find_replacements(job: Job) -> list[str]:
     """Return the healthy, idle nodes outside the latest attempt."""
-    if job.spec is None or job.current is None:
+    if job.spec is None or job.latest_attempt is None:
         return []
-    return find_available_nodes(job.nodes.values(), job.spec, job.current.nodes)
+    return find_available_nodes(job.nodes.values(), job.spec, job.latest_attempt.nodes)
 
 
 def can_continue_without(job: Job, nodes: Sequence[str]) -> bool:
@@ -56,6 +56,6 @@ def can_continue_without(job: Job, nodes: Sequence[str]) -> bool:
 
 def can_replace(job: Job, nodes: Collection[str]) -> bool:
     """Between attempts, return whether the next one can start at once and at full size without these nodes."""
-    if job.spec is None or job.current is None:
+    if job.spec is None or job.latest_attempt is None:
         return False
-    return len(find_available_nodes(job.nodes.values(), job.spec, list(nodes))) >= len(job.current.assignments)
+    return len(find_available_nodes(job.nodes.values(), job.spec, list(nodes))) >= len(job.latest_attempt.assignments)

@@ -31,27 +31,27 @@ class Absence:
     node: str
     since: float
     """Its last report or lease renewal."""
-    died: float | None = None
+    found_dead_at: float | None = None
     """When its agent was found to be dead."""
-    lost: bool = False
+    is_declared_lost: bool = False
     """The job machine has already declared it lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """A node that was in contact, and whose ranks entered or left no collective, from `still_since` to `heard`."""
+    """A node that was in contact, and whose ranks entered or left no collective, from `still_since` to `last_heard_at`."""
 
     still_since: float
-    heard: float
+    last_heard_at: float
 
-    def covers(self, since: float, seconds: float) -> bool:
+    def saw_standstill(self, since: float, seconds: float) -> bool:
         """Whether the ranks stood still for `seconds` after `since`."""
-        return self.heard - max(self.still_since, since) >= seconds
+        return self.last_heard_at - max(self.still_since, since) >= seconds
 
 
 def is_proved_down(absence: Absence, witness: Witness) -> bool:
     """Whether the node's agent is dead, and the other ranks confirm that its ranks went with it."""
-    return absence.died is not None and witness.covers(absence.died, DEAD_AGENT_S)
+    return absence.found_dead_at is not None and witness.saw_standstill(absence.found_dead_at, DEAD_AGENT_S)
 
 
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
@@ -59,13 +59,17 @@ def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lea
     # An extension needs a collective of all nodes. So there is none once any node has been gone for a whole lease.
     # That holds for a lost node, unless it was declared lost early because its agent had died.
     for absence in absent:
-        has_died_recently = absence.died is not None and now - absence.died < lease_s
-        if absence.lost and not has_died_recently:
+        has_died_recently = absence.found_dead_at is not None and now - absence.found_dead_at < lease_s
+        if absence.is_declared_lost and not has_died_recently:
             return frozenset()
 
     nodes = set()
     for absence in absent:
-        has_stopped = absence.lost or witness.covers(absence.since, lease_s) or is_proved_down(absence, witness)
+        has_stopped = (
+            absence.is_declared_lost
+            or witness.saw_standstill(absence.since, lease_s)
+            or is_proved_down(absence, witness)
+        )
         if not has_stopped:
             nodes.add(absence.node)
     return frozenset(nodes)

@@ -60,7 +60,7 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
     lost_nodes = [
         node for node in incident.lost_nodes if (is_node_fault or job.nodes[node].silent) and not job.nodes[node].fenced
     ]
-    if job.policy >= Policy.V4 and job.current is not None and job.current.end_unseen:
+    if job.policy >= Policy.V4 and job.latest_attempt is not None and job.latest_attempt.end_unseen:
         lost_nodes = []  # every process was lost at once, which points to no node; before V4, all were struck
     nodes_with_dead_shim = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
     broken = find_broken_nodes(incident)
@@ -146,14 +146,14 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     """Add the result of the check after a hang to its incident, and restart without the nodes that failed it."""
     job = context.job
     incident = incident_under_check(job)
-    if incident is None or incident.number != event.incident or incident.verdict is None or job.current is None:
+    if incident is None or incident.number != event.incident or incident.verdict is None or job.latest_attempt is None:
         return
 
     context.cancel_timers(NODE_CHECK)
     _report_slow_nodes(context, event)
 
     verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
-    if culprit := next((node for node in event.faulty if job.current.assignment_of(node)), None):
+    if culprit := next((node for node in event.faulty if job.latest_attempt.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
     incident.verdict = verdict
     incident.fault = verdict.fault
@@ -172,7 +172,7 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
         _restart_without(context, incident, node, f"the node check set it aside: {problem}")
 
     # A bad link does not show which end is at fault, so one end leaves only while replacements are left over.
-    used_links = [link for link in event.links if all(job.current.assignment_of(node) for node in link)]
+    used_links = [link for link in event.links if all(job.latest_attempt.assignment_of(node) for node in link)]
     replacements_left = max(0, len(find_replacements(job)) - len(event.faulty))
     for first, second in used_links[:replacements_left]:
         _restart_without(context, incident, second, f"its link to {first} failed the node check")

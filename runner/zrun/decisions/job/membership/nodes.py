@@ -23,34 +23,34 @@ DEAD: Final = frozenset({Doing.IDLE, Doing.FINISHED})
 
 def members(job: Job) -> list[Member]:
     """Return the nodes of the latest attempt in node rank order."""
-    return [job.nodes[name] for name in job.current.nodes] if job.current is not None else []
+    return [job.nodes[name] for name in job.latest_attempt.nodes] if job.latest_attempt is not None else []
 
 
 def is_member(job: Job, node: str) -> bool:
     """Return whether the node is part of the latest attempt."""
-    return job.current is not None and job.current.assignment_of(node) is not None
+    return job.latest_attempt is not None and job.latest_attempt.assignment_of(node) is not None
 
 
 def all_down(job: Job) -> bool:
     """Return whether all workers are gone."""
-    return all_members(job, "down", lambda node: is_down(job, node))
+    return all_members_satisfy(job, "down", lambda node: is_down(job, node))
 
 
 def is_down(job: Job, node: Member) -> bool:
     """Return whether it is certain that no process of the latest attempt runs, or will run, on the node."""
     if is_lost(job, node):
         return True
-    if job.current is None or not node.fresh or node.silent or node.doing not in DEAD:
+    if job.latest_attempt is None or not node.fresh or node.silent or node.doing not in DEAD:
         return False
-    assignment = job.current.assignment_of(node.name)
+    assignment = job.latest_attempt.assignment_of(node.name)
     # An idle agent that has not `seen` the attempt's order yet may still receive it and start ranks. One that has
     # restarted since, and so has another `boot`, is no longer part of the attempt.
-    return assignment is None or node.boot != assignment.boot or node.seen >= job.current.number
+    return assignment is None or node.boot != assignment.boot or node.seen >= job.latest_attempt.number
 
 
 def is_lost(job: Job, node: Member) -> bool:
     """Return whether the node is silent and the job may continue without it."""
-    if not node.silent or job.current is None or job.spec is None:
+    if not node.silent or job.latest_attempt is None or job.spec is None:
         return False
     # A `fenced` node was in an allocation that the scheduler has killed. With `restart.fence: lease` or
     # `zrun stop --now`, the user has accepted silence as proof.
@@ -60,12 +60,12 @@ def is_lost(job: Job, node: Member) -> bool:
         return True
     # A single node never stops its ranks for lack of contact, so its silence proves nothing.
     # Nor does that of an `excused` node: all members are silent, and may still be training together.
-    return len(job.current.assignments) > 1 and not node.excused and not is_extended(job, node)
+    return len(job.latest_attempt.assignments) > 1 and not node.excused and not is_extended(job, node)
 
 
 def is_extended(job: Job, node: Member) -> bool:
     """Return whether the node's ranks may still complete collectives, which extends its lease; see leases.py."""
-    return job.current is not None and not job.current.down and node.name in job.current.extended
+    return job.latest_attempt is not None and not job.latest_attempt.down and node.name in job.latest_attempt.extended
 
 
 def is_unacknowledged(job: Job, node: Member) -> bool:
@@ -74,7 +74,7 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     Until it does, a lease applies even though single-node jobs normally have none. Otherwise a node that died before
     receiving the attempt would block the job forever while other nodes are free.
     """
-    current = job.current
+    current = job.latest_attempt
     # Only a coordinator that is `shared` by several jobs could start this one on another node.
     if not job.shared or current is None or len(current.assignments) > 1:
         return False
@@ -83,16 +83,16 @@ def is_unacknowledged(job: Job, node: Member) -> bool:
     return assignment is not None and assignment.boot == node.boot and node.seen < current.number
 
 
-def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> bool:
+def all_members_satisfy(job: Job, question: str, holds: Callable[[Member], bool]) -> bool:
     """Return whether `holds` is true of every node of the latest attempt.
 
     Each report asks this again. The search therefore begins at the node that last failed the same `question`, which
     makes a round of reports linear in the number of nodes, in whatever order they arrive.
     """
-    if job.current is None:
+    if job.latest_attempt is None:
         return True
-    nodes = job.current.nodes
-    laggards = job.current.index.laggards
+    nodes = job.latest_attempt.nodes
+    laggards = job.latest_attempt.assignment_index.laggards
     first = laggards.get(question, 0)
     for node_rank in chain(range(first, len(nodes)), range(first)):
         if not holds(job.nodes[nodes[node_rank]]):
@@ -103,10 +103,10 @@ def all_members(job: Job, question: str, holds: Callable[[Member], bool]) -> boo
 
 def occupied_nodes(job: Job) -> dict[str, Devices]:
     """Return the nodes and devices where the job may have live processes, which no other job may use."""
-    current = job.current
+    current = job.latest_attempt
     in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
     devices_by_node: dict[str, Devices] = {}
-    if current is not None and not job.over and (in_use or not current.down):
+    if current is not None and not job.has_ended and (in_use or not current.down):
         devices_by_node = {assignment.node: assignment.devices for assignment in current.assignments}
 
     # Other nodes may still run an older attempt, or have processes that cannot be killed.
@@ -128,7 +128,7 @@ def describe_active_nodes(job: Job) -> list[str]:
 
     This runs for every node's report, so listing all of them would make a restart quadratic in the number of nodes.
     """
-    nodes = (job.nodes[name] for name in reversed(job.current.nodes if job.current is not None else ()))
+    nodes = (job.nodes[name] for name in reversed(job.latest_attempt.nodes if job.latest_attempt is not None else ()))
     active = list(islice((node for node in nodes if not is_down(job, node)), _MAX_DESCRIBED + 1))
     if len(active) > _MAX_DESCRIBED:
         return [f"more than {_MAX_DESCRIBED} nodes"]

@@ -80,7 +80,7 @@ def check_failure_stayed(context: EventContext) -> None:
         return
     move.resolved = True
     # If the node is back in the attempt, the success is no evidence against it.
-    if job.current is None or job.current.assignment_of(move.node):
+    if job.latest_attempt is None or job.latest_attempt.assignment_of(move.node):
         return
 
     incident = job.incidents[move.incident - 1]

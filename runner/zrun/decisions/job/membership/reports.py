@@ -2,7 +2,7 @@
 
 from zrun.decisions.events import NodeHeard
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.membership.nodes import all_members
+from zrun.decisions.job.membership.nodes import all_members_satisfy
 from zrun.decisions.job.membership.silence import record_contact
 from zrun.decisions.job.recovery.appends import record_appended
 from zrun.decisions.job.state import Job, Member
@@ -61,7 +61,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
 
 def _update_attempt(job: Job, event: NodeHeard) -> None:
     """Copy what a node's report says about the latest attempt to that attempt's record."""
-    current = job.current
+    current = job.latest_attempt
     if current is None:
         return
 
@@ -103,7 +103,7 @@ def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> 
 
 def _record_store_port(context: EventContext, event: NodeHeard) -> None:
     """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
-    current = context.job.current
+    current = context.job.latest_attempt
     if current is None or event.attempt != current.number or not event.master_port:
         return
     assignment = current.assignment_of(event.node)
@@ -118,9 +118,11 @@ def _record_store_port(context: EventContext, event: NodeHeard) -> None:
 
 def _update_completed_step(job: Job, reporter: Member) -> None:
     """Update the step completed by all nodes. The others are checked only if the reporting node is ahead of it."""
-    current = job.current
+    current = job.latest_attempt
     if current is None or reporter.step <= current.completed:
         return
-    if all_members(job, "ahead", lambda other: other.attempt == current.number and other.step > current.completed):
+    if all_members_satisfy(
+        job, "ahead", lambda other: other.attempt == current.number and other.step > current.completed
+    ):
         current.completed = min(job.nodes[name].step for name in current.nodes)
         current.last_step = max(current.last_step or 0, current.completed)

@@ -63,8 +63,8 @@ def mark_silent(context: EventContext, event: NodeSilent) -> bool:
         node.fresh = False  # decided when the reconnect grace period ends
         return False
 
-    if context.job.current is not None and not event.is_closed:  # an OOM kill would have closed its connection
-        context.job.current.near_memory_limit.pop(node.name, None)
+    if context.job.latest_attempt is not None and not event.is_closed:  # an OOM kill would have closed its connection
+        context.job.latest_attempt.near_memory_limit.pop(node.name, None)
     # All members are silent `together`. They cannot still be training if one of them was lost before.
     node.excused = event.together and not any(nodes.is_lost(context.job, other) for other in nodes.members(context.job))
     node.silent = True
@@ -77,8 +77,13 @@ def handle_disconnect(context: EventContext, event: NodeGone) -> None:
     if node is None or node.boot != event.boot:
         return
     node.gone = event.why or "its agent disconnected"
-    current = context.job.current
-    if current is not None and not current.down and nodes.is_member(context.job, event.node) and not context.job.over:
+    current = context.job.latest_attempt
+    if (
+        current is not None
+        and not current.down
+        and nodes.is_member(context.job, event.node)
+        and not context.job.has_ended
+    ):
         context.set_timer(LEASE + event.node, context.spec.restart.lease_s)
 
 

@@ -96,7 +96,7 @@ def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
 
 def _find_state_step(job: Job, nodes: int) -> int:
     """Return the step of zrun's newest usable state, or 0. `nodes` is the size at which the job has saved."""
-    attempt = job.current
+    attempt = job.latest_attempt
     if attempt is None or attempt.state_refused:
         return 0  # `state_refused` means that the ranks will restore none of the states saved so far
 

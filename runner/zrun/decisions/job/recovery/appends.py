@@ -22,9 +22,9 @@ def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> 
 
 def reason_not_to_repeat(job: Job) -> str:
     """Return why the script should not be restarted unless the user asks, or ""."""
-    if job.current is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
+    if job.latest_attempt is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
         return ""
-    names = sorted({PurePath(path).name for paths in job.current.appended.values() for path in paths})
+    names = sorted({PurePath(path).name for paths in job.latest_attempt.appended.values() for path in paths})
     return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
 
 

@@ -9,7 +9,7 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.batch_quarantine import describe_effect, step_before_lifted, step_to_pass
-from zrun.decisions.job.recovery.batch_strikes import failed_in_step, frame_of, strike_key
+from zrun.decisions.job.recovery.batch_strikes import batch_failure_signature, failed_in_step, strike_key
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import AttemptRecord, Incident
 from zrun.decisions.policy import Policy
@@ -46,7 +46,7 @@ def quarantine_data(
         incident.fault = FaultClass.POISON
     job.quarantined += entries
     # The skip has not helped if an error with this signature comes again before this step is completed.
-    job.spent.poison_frame = frame_of(job, failure)
+    job.spent.poison_frame = batch_failure_signature(job, failure)
     job.spent.poison_step = step_to_pass(job, failure, entries)
     job.spent.poison_attempt = attempt.number
 

@@ -11,18 +11,18 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.batches.bad_samples import samples_among
-from zrun.core.batches.batch_id import any_batch_at, names_ordinal, ordinal_of
+from zrun.core.batches.batch_id import any_batch_at, is_ordinal_id, ordinal_of
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.job.recovery.batch_strikes import (
+    batch_failure_signature,
     count_strikes,
     failed_in_step,
-    frame_of,
     is_in_framework_step,
 )
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
+from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, root_cause_weight
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import Data
 
@@ -32,14 +32,14 @@ _BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_ba
 
 @dataclass(frozen=True, slots=True)
 class QuarantineDecision:
-    """A quarantine decision: leave out the batches or samples in `entries` from now on, or lift that for `lift`.
+    """A quarantine decision: leave out the batches or samples in `data_to_quarantine` from now on, or lift that for `data_to_unquarantine`.
 
-    The job restarts only if there are `entries`. Any other decision fails it, with `reason`.
+    The job restarts only if there are `data_to_quarantine`. Any other decision fails it, with `reason`.
     """
 
     reason: str
-    entries: tuple[str, ...] = ()
-    lift: tuple[str, ...] = ()
+    data_to_quarantine: tuple[str, ...] = ()
+    data_to_unquarantine: tuple[str, ...] = ()
     hint: str = ""
     """What the user can do if the decision ends the job."""
 
@@ -79,14 +79,14 @@ def _decide_for_batch(
     if failure.batch in job.quarantined:
         return None
 
-    # `frame_of` gives an error's signature, such as "ValueError at data.py:10".
-    has_error_of_skipped_batch = job.spent.poison_frame == frame_of(job, failure)
+    # `batch_failure_signature` gives an error's signature, such as "ValueError at data.py:10".
+    has_error_of_skipped_batch = job.spent.poison_frame == batch_failure_signature(job, failure)
     if has_error_of_skipped_batch and not _passed_quarantined_step(job, failure):
         reason = (
-            f"{_name_cause(failure)}: the next batch failed in the same way ({frame_of(job, failure)}), "
+            f"{_name_cause(failure)}: the next batch failed in the same way ({batch_failure_signature(job, failure)}), "
             "so no batch stays skipped"
         )
-        return QuarantineDecision(reason, lift=tuple(job.quarantined))
+        return QuarantineDecision(reason, data_to_unquarantine=tuple(job.quarantined))
 
     strikes_needed = data.quarantine_after
     strikes = count_strikes(job, attempt, failure)
@@ -126,7 +126,9 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     strikes = count_strikes(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
     # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
-    if any_batch_at(step - 1) in job.quarantined and (is_repeated or job.spent.poison_frame == frame_of(job, failure)):
+    if any_batch_at(step - 1) in job.quarantined and (
+        is_repeated or job.spent.poison_frame == batch_failure_signature(job, failure)
+    ):
         cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
         return _lift_step(job, step - 1, cause)
     if not is_repeated:
@@ -161,7 +163,7 @@ def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
     is_skipped = job.policy >= Policy.V7 and any_batch_at(failure.step or 0) in job.quarantined
     is_in_step = failure.kind is FailureKind.RAISED and failure.phase in {"step", "first_step"}
     # An ECHO is an error that only reports a lost peer.
-    is_own_error = failure.failed_read is None and weigh(failure) is not Weight.ECHO
+    is_own_error = failure.failed_read is None and root_cause_weight(failure) is not Weight.ECHO
     # `same_as` is a failure's signature, and `job.spent` has that of the previous failure.
     return is_skipped and is_in_step and is_own_error and verdict.same_as == job.spent.same_as
 
@@ -172,7 +174,7 @@ def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
         effect = f"a resume repeats step {step}"
     else:
         effect = f"only a resume from an earlier step repeats step {step}"
-    return QuarantineDecision(f"{cause}; the skip is undone, and {effect}", lift=(any_batch_at(step),))
+    return QuarantineDecision(f"{cause}; the skip is undone, and {effect}", data_to_unquarantine=(any_batch_at(step),))
 
 
 def _resume_repeats(job: Job, skipped_step: int) -> bool:
@@ -199,8 +201,8 @@ def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
 
     None means the newest state: no framework's step has been lifted, or the job follows the rules from before V7.
     """
-    # `names_ordinal` recognizes the name of a framework's step, such as s001840, and `ordinal_of` returns its number.
-    if job.policy < Policy.V7 or not lifted or not names_ordinal(lifted[-1]):
+    # `is_ordinal_id` recognizes the name of a framework's step, such as s001840, and `ordinal_of` returns its number.
+    if job.policy < Policy.V7 or not lifted or not is_ordinal_id(lifted[-1]):
         return None
     return ordinal_of(lifted[-1]) - 1
 
@@ -211,4 +213,4 @@ def step_to_pass(job: Job, failure: Failure, entries: tuple[str, ...]) -> int:
     if samples_among(entries):
         return job.best_step + 1
     step = failure.step or 0
-    return step + 1 if names_ordinal(entries[0]) else step  # a framework counts the step that it skips
+    return step + 1 if is_ordinal_id(entries[0]) else step  # a framework counts the step that it skips

@@ -4,14 +4,14 @@ A failure counts if the batch's content can have caused it, and zrun could skip 
 batch, and a whole step of a framework, which is Trainer or Lightning. `job.spent` is the record of earlier failures.
 """
 
-from zrun.core.batches.batch_id import any_batch_at, names_content
+from zrun.core.batches.batch_id import any_batch_at, is_content_id
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
 from zrun.decisions.advice.full_gpu import find_gpu_steps
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
@@ -29,9 +29,9 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
 
 def _can_be_skipped(failure: Failure) -> bool:
     if is_in_framework_step(failure):
-        return weigh(failure) is not Weight.ECHO  # an ECHO is an error that only reports a lost peer
+        return root_cause_weight(failure) is not Weight.ECHO  # an ECHO is an error that only reports a lost peer
     # Only a Session's batch can be skipped, and not a plain loop's, which is named by its content.
-    return bool(failure.batch) and not names_content(failure.batch or "")
+    return bool(failure.batch) and not is_content_id(failure.batch or "")
 
 
 def is_in_framework_step(failure: Failure) -> bool:
@@ -79,7 +79,7 @@ def strike_key(job: Job, failure: Failure) -> str:
     return f"{failure.batch}@{failure.rank}"
 
 
-def frame_of(job: Job, failure: Failure) -> str:
+def batch_failure_signature(job: Job, failure: Failure) -> str:
     """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
     if _is_device_failure(job, failure):
         return failure.code
@@ -90,7 +90,7 @@ def frame_of(job: Job, failure: Failure) -> str:
 #
 # A GPU runs behind its host, so its error may come from an earlier step than the one that raises it:
 #
-#     attempt 1   raises in step 42, with a `step_range` of 40 to 42   no batch is known, so there is no strike
+#     attempt 1   raises in step 42, with a `device_error_steps` of 40 to 42   no batch is known, so there is no strike
 #     attempt 2   waits for the GPU in steps 40 to 42, raises in 41    the error is *located*
 #
 # Both attempts then count as strikes against the batch of step 41.
@@ -100,7 +100,7 @@ def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] |
     """Return the steps in which the retry must wait for the GPU, or None if the attempt has already done so."""
     if failure is None or _includes(job.spent.sync_steps, failure.step):
         return None
-    return failure.step_range
+    return failure.device_error_steps
 
 
 def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) -> bool:
@@ -111,14 +111,16 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
     """
     if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
         return False
-    is_located = job.policy >= Policy.V8 and failure.step_range is not None and failed_in_step(job, attempt, failure)
+    is_located = (
+        job.policy >= Policy.V8 and failure.device_error_steps is not None and failed_in_step(job, attempt, failure)
+    )
     return is_located and strike_key(job, failure) not in job.spent.batch_strikes
 
 
 def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
     """Return 1 if the previous attempt's device error had no known batch and is now located at this one, or else 0."""
     # Attempts up to `job.launched_after` came before the user's latest launch or resume, and do not count.
-    if failure.step_range is None or attempt.number - 1 <= job.launched_after:
+    if failure.device_error_steps is None or attempt.number - 1 <= job.launched_after:
         return 0
 
     previous_incident = job.attempts[-2].incident
@@ -132,7 +134,7 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
         or strike_key(job, previous_failure) in job.spent.batch_strikes
     ):
         return 0
-    return int(_includes(previous_failure.step_range, failure.step))
+    return int(_includes(previous_failure.device_error_steps, failure.step))
 
 
 def _includes(steps: tuple[int, int] | None, step: int | None) -> bool:

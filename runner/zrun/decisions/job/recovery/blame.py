@@ -28,7 +28,7 @@ from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, de
 from zrun.decisions.job.recovery.start_errors import describe_start_error
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, weigh
+from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, root_cause_weight
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.decisions.root_cause.verdict import Verdict
 
@@ -77,8 +77,8 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     sample_decision = decide_for_samples(job, incident)
     quarantine = sample_decision or decide_quarantine(job, attempt, verdict)
 
-    # Rule 1: data was left out, and the error came all the same. The proposal is then to `lift` that quarantine.
-    if quarantine is not None and quarantine.lift:
+    # Rule 1: data was left out, and the error came all the same. The proposal is then to `data_to_unquarantine` that quarantine.
+    if quarantine is not None and quarantine.data_to_unquarantine:
         return _blame_code_after_skip(job, quarantine, history)
 
     # Rule 2: an unreadable sample is left out once it has enough strikes. Until then, the job is retried.
@@ -149,7 +149,7 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
     if evidence is None or job.spec is None:
         return None
 
-    ranks = format_ranks(failure.rank for failure in evidence.alike)  # all ranks that had this error
+    ranks = format_ranks(failure.rank for failure in evidence.matching_failures)  # all ranks that had this error
     circumstance = "outside a step" if evidence.failure.after_step else "on different data"
     reason = f"a bug: {ranks} had the same error {circumstance}"
 
@@ -180,8 +180,8 @@ def _blame_bug_in_first_step(job: Job, occurrences: list[Occurrence]) -> Blame |
 
     latest = occurrences[-1]
     failure = latest.failure
-    ranks = {other.rank for occurrence in occurrences for other in occurrence.alike}
-    is_on_all_ranks = len(ranks) == latest.attempt.world
+    ranks = {other.rank for occurrence in occurrences for other in occurrence.matching_failures}
+    is_on_all_ranks = len(ranks) == latest.attempt.world_size
     if not is_on_all_ranks or not is_in_first_step(job, failure):
         return None
     # An unreadable sample or an outage explains the failure without a bug.
@@ -220,7 +220,7 @@ def _blame_bug(reason: str, occurrences: list[Occurrence]) -> Blame:
     A rank reports a `usual_size` only for such a batch. A retry that has resumed just before the batch has seen no
     other size, so any attempt's report counts.
     """
-    sizes = [occurrence.usual_size for occurrence in occurrences if is_script_exception(occurrence)]
+    sizes = [occurrence.full_batch_size for occurrence in occurrences if is_script_exception(occurrence)]
     usual_size = next(filter(None, sizes), None)
     if usual_size is None:
         return Blame(Culprit.BUG, reason)
@@ -241,4 +241,4 @@ def may_be_coincidence(failure: Failure | None) -> bool:
 
     was_killed_from_outside = failure.kind is FailureKind.SIGNALED and failure.signal in EXTERNAL_SIGNALS
     # An ECHO is an error that only reports a lost peer.
-    return was_killed_from_outside or weigh(failure) is Weight.ECHO
+    return was_killed_from_outside or root_cause_weight(failure) is Weight.ECHO

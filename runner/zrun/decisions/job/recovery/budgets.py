@@ -30,7 +30,9 @@ def decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix
 
     if limit is None:
         reason = f"{prefix}{kind}restarts are unlimited"
-        return Decision(restart=True, reason=reason, backoff_s=_backoff(job, attempt, restart, fault), charged=fault)
+        return Decision(
+            restart=True, reason=reason, backoff_s=_backoff(job, attempt, restart, fault), charged_fault_class=fault
+        )
     if used >= limit:
         return Decision(restart=False, reason=f"the {fault} budget of {limit} is exhausted without progress")
     if job.spent.restarts >= restart.max_restarts:
@@ -40,7 +42,7 @@ def decide_by_budget(job: Job, attempt: AttemptRecord, fault: FaultClass, prefix
     # The total to show: with a budget of 5, of which 1 is used, and 2 of `max_restarts` left, this is "restart 2 of 3".
     most = min(limit, used + restart.max_restarts - job.spent.restarts)
     reason = f"{prefix}{kind}restart {used + 1} of {most}" + (f" in {wait:g} s" if wait else "")
-    return Decision(restart=True, reason=reason, backoff_s=wait, charged=fault)
+    return Decision(restart=True, reason=reason, backoff_s=wait, charged_fault_class=fault)
 
 
 def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultClass) -> float:
@@ -53,11 +55,11 @@ def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultCla
     return min(wait.max_s, doubled)
 
 
-def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
+def charge_restart_budgets(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
     """Charge the decision to the job's restart budgets, and record what later attempts and decisions need."""
-    # The job does not pay for new nodes on which it could not start (`unfit`), nor for a failure that zrun or an outage
-    # has caused (`free`).
-    if decision.unfit or decision.free:
+    # The job does not pay for new nodes on which it could not start (`nodes_unable_to_start`), nor for a failure that zrun or an outage
+    # has caused (`is_exempt_from_limits`).
+    if decision.nodes_unable_to_start or decision.is_exempt_from_limits:
         return
 
     spent = job.spent
@@ -73,13 +75,13 @@ def charge(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decisio
     # infrastructure, such an experiment does not count as an attempt without progress.
     spent.move = decision.move or spent.move
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
-        advanced = made_progress(attempt) or bool(decision.quarantine)
+        advanced = made_progress(attempt) or bool(decision.data_to_quarantine)
         spent.without_progress = 0 if advanced else spent.without_progress + 1
 
-    if decision.charged is not None:
-        spent.by_class[decision.charged] = spent.by_class.get(decision.charged, 0) + 1
+    if decision.charged_fault_class is not None:
+        spent.by_class[decision.charged_fault_class] = spent.by_class.get(decision.charged_fault_class, 0) + 1
         # A class with an unlimited budget does not count toward `max_restarts` either.
-        if budget_limit(job, decision.charged) is not None:
+        if budget_limit(job, decision.charged_fault_class) is not None:
             spent.restarts += 1
 
 

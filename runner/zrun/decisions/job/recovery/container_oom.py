@@ -14,7 +14,7 @@ from zrun.decisions.root_cause.verdict import Verdict
 
 
 def attribute_to_container_oom(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) -> Verdict:
-    limits = job.current.near_memory_limit if job.current is not None else {}
+    limits = job.latest_attempt.near_memory_limit if job.latest_attempt is not None else {}
     node = next((node for node in lost_nodes if limits.get(node)), None)
     if verdict.fault is not FaultClass.NODE or node is None:
         return verdict

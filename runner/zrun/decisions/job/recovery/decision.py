@@ -8,9 +8,9 @@ from zrun.decisions.job.state import RankMove
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A restart decision. `charged` is the fault class whose budget pays, and `quarantine` the data to leave out.
+    """A restart decision. `charged_fault_class` is the fault class whose budget pays, and `data_to_quarantine` the data to leave out.
 
-    What `charge` (budgets.py) records depends on which field is set:
+    What `charge_restart_budgets` (budgets.py) records depends on which field is set:
 
         Field            Uses a budget    Counts as an attempt without progress    Remembered, to recognize a repeat
         free or unfit    no               no                                       no
@@ -23,25 +23,25 @@ class Decision:
     restart: bool
     reason: str
     backoff_s: float = 0.0
-    charged: FaultClass | None = None
-    quarantine: tuple[str, ...] = ()
-    lift: tuple[str, ...] = ()
+    charged_fault_class: FaultClass | None = None
+    data_to_quarantine: tuple[str, ...] = ()
+    data_to_unquarantine: tuple[str, ...] = ()
     """The data to take back, because leaving it out has not helped."""
-    unfit: tuple[str, ...] = ()
-    """New nodes on which the job could not start. Those in `exclude` are suspected of a fault instead."""
+    nodes_unable_to_start: tuple[str, ...] = ()
+    """New nodes on which the job could not start. Those in `nodes_to_exclude` are suspected of a fault instead."""
     hint: str = ""
     """What the user can do if a plain `zrun resume` would fail again."""
     sync_steps: tuple[int, int] | None = None
     """The steps that later attempts synchronize to locate a device error."""
-    exclude: tuple[str, ...] = ()
+    nodes_to_exclude: tuple[str, ...] = ()
     """Suspect nodes that the next attempt avoids."""
     move: RankMove | None = None
     """Set if ranks move to another node, to show whether their failure follows them."""
-    recurs: bool = False
+    is_expected_to_recur: bool = False
     """Another attempt is expected to fail in the same way."""
-    free: bool = False
+    is_exempt_from_limits: bool = False
     """The failure was of zrun's making or part of an outage, and counts against no limit."""
-    waits: bool = False
+    is_outage_retry: bool = False
     """The restart is one try in the wait for an outage to end."""
     first_incident: int | None = None
     """The incident in which the bug first came. Set if it shows the bug's step or batch better than the latest."""

@@ -36,7 +36,7 @@ def _is_proved_disagreement(incident: Incident) -> bool:
 
 
 def _would_start_over(job: Job) -> bool:
-    attempt = job.current
+    attempt = job.latest_attempt
     if attempt is None or attempt.protection is None:  # its ranks have not said whether zrun saves them
         return False
     point = find_resume_point(job)

@@ -31,7 +31,7 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
     if latest.failure.failed_read is not None and latest.failure.failed_read["is_training"]:
         return True
     # Ranks with different data, or the epoch's short last batch, point to the code instead.
-    if latest.is_on_different_data or latest.usual_size:
+    if latest.is_on_different_data or latest.full_batch_size:
         return False
 
     # A failure's `data` describes the batch on which the rank was training, if any.
@@ -83,7 +83,7 @@ def _follows_each_save(earlier: Occurrence, latest: Occurrence) -> bool:
     steps_between_starts = resumed_step - (earlier.attempt.resumed_step or 0)
     steps_between_failures = latest.step - earlier.step
     is_periodic = steps_between_failures > 1 and steps_between_failures == steps_between_starts
-    return is_periodic and resumed_step >= earlier.attempt.reached
+    return is_periodic and resumed_step >= earlier.attempt.highest_completed_step
 
 
 def _is_within_step(occurrence: Occurrence) -> bool:

@@ -10,7 +10,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.signature import failure_signature, mask_numbers
 
 STEP_PHASES: Final = frozenset({"first_step", "step"})
@@ -35,21 +35,25 @@ class Occurrence(NamedTuple):
         return self.failure.step or 0
 
     @property
-    def alike(self) -> list[Failure]:
+    def matching_failures(self) -> list[Failure]:
         """The failures of all ranks that had the same error in the same step, without the secondary ones."""
-        # `weigh` rates a failure as a likely cause, or as the mere effect of another rank's.
-        cause = (_signature(self.failure), self.failure.step, weigh(self.failure))
-        return [other for other in self.incident.failures if (_signature(other), other.step, weigh(other)) == cause]
+        # `root_cause_weight` rates a failure as a likely cause, or as the mere effect of another rank's.
+        cause = (_signature(self.failure), self.failure.step, root_cause_weight(self.failure))
+        return [
+            other
+            for other in self.incident.failures
+            if (_signature(other), other.step, root_cause_weight(other)) == cause
+        ]
 
     @property
     def is_on_different_data(self) -> bool:
-        """Whether the ranks in `alike` had different data. Under tensor parallelism, for example, they may not."""
-        batches = {failure.batch for failure in self.alike if failure.batch}
-        sample_descriptions = {failure.data["samples"] for failure in self.alike if failure.data}
+        """Whether the ranks in `matching_failures` had different data. Under tensor parallelism, for example, they may not."""
+        batches = {failure.batch for failure in self.matching_failures if failure.batch}
+        sample_descriptions = {failure.data["samples"] for failure in self.matching_failures if failure.data}
         return len(batches) > 1 or len(sample_descriptions) > 1
 
     @property
-    def usual_size(self) -> int | None:
+    def full_batch_size(self) -> int | None:
         """The size of the other batches, if this one is the epoch's short last batch."""
         return self.failure.data["usual_size"] if self.failure.data else None
 
@@ -87,7 +91,9 @@ def is_script_exception(occurrence: Occurrence) -> bool:
     if failure.outage or failure.growth or failure.open_files_limit or "shm_bytes" in failure.measurements:
         return False
     # An error without a line is the death of a loader's worker that was killed from outside.
-    return failure.code == FailureKind.RAISED and weigh(failure) is Weight.CAUSE and failure.where is not None
+    return (
+        failure.code == FailureKind.RAISED and root_cause_weight(failure) is Weight.CAUSE and failure.where is not None
+    )
 
 
 def is_in_first_step(job: Job, failure: Failure) -> bool:

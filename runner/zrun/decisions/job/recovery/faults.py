@@ -61,7 +61,7 @@ def force_stop(context: EventContext, why: str = "a fault interrupted the stop")
 def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     """Handle a node's list of failures, which replaces its previous list."""
     job = context.job
-    current = job.current
+    current = job.latest_attempt
     if current is None or event.attempt != current.number or not is_member(job, event.node):
         return
 
@@ -109,7 +109,7 @@ def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) ->
 def check_member(context: EventContext, node: Member) -> None:
     """Handle a node's report if it shows that a rank has failed, or that the node's ranks are gone."""
     job = context.job
-    current = job.current
+    current = job.latest_attempt
     assignment = current.assignment_of(node.name) if current is not None else None
     if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
         return
@@ -181,7 +181,7 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
     """Record which leases are extended. A silent node whose extension has ended is lost now."""
     job = context.job
-    current = context.job.current
+    current = context.job.latest_attempt
     if current is None or event.attempt != current.number or current.down:
         return
     previously_extended = current.extended

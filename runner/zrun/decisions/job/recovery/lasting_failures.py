@@ -44,7 +44,11 @@ def decide_by_blame(
     recurs = not may_be_coincidence(verdict.failure)
     if blame.culprit is Culprit.BUG:
         return Decision(
-            restart=False, reason=blame.reason, hint=blame.hint, recurs=recurs, first_incident=blame.first_incident
+            restart=False,
+            reason=blame.reason,
+            hint=blame.hint,
+            is_expected_to_recur=recurs,
+            first_incident=blame.first_incident,
         )
     if blame.culprit is Culprit.UNDECIDED or made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
         return None
@@ -54,20 +58,26 @@ def decide_by_blame(
     if failures_in_a_row <= allowed:
         return None
     reason = f"{failures_in_a_row} attempts in a row without progress (max_without_progress {allowed})"
-    return Decision(restart=False, reason=reason, recurs=recurs)
+    return Decision(restart=False, reason=reason, is_expected_to_recur=recurs)
 
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
     """Restart without the bad data, or fail if the quarantine, the user's rules or the budget do not allow that."""
-    # `entries` is the data to leave out from now on. `lift` is set if data was left out, and the failure came anyway.
-    if poison.lift or not poison.entries:
-        recurs = bool(poison.lift)
-        return Decision(restart=False, reason=poison.reason, lift=poison.lift, recurs=recurs, hint=poison.hint)
+    # `data_to_quarantine` is the data to leave out from now on. `data_to_unquarantine` is set if data was left out, and the failure came anyway.
+    if poison.data_to_unquarantine or not poison.data_to_quarantine:
+        recurs = bool(poison.data_to_unquarantine)
+        return Decision(
+            restart=False,
+            reason=poison.reason,
+            data_to_unquarantine=poison.data_to_unquarantine,
+            is_expected_to_recur=recurs,
+            hint=poison.hint,
+        )
 
     rules = job.spec.restart.rules if job.spec is not None else ()
     rule = first_match(rules, replace(verdict, fault=FaultClass.POISON))  # the class is known only now
     if rule is not None and rule.do == "fail":
-        cause = ", ".join(map(label_of, poison.entries))
+        cause = ", ".join(map(label_of, poison.data_to_quarantine))
         return Decision(restart=False, reason=f"{cause} caused the failure, and restart.rules say fail for {rule.what}")
 
     spent = job.spent.by_class.get(FaultClass.POISON, 0)
@@ -76,7 +86,12 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
         return Decision(
             restart=False, reason=f"{poison.reason}, but restart.budgets.poison allows only {limit} restarts"
         )
-    return Decision(restart=True, reason=poison.reason, charged=FaultClass.POISON, quarantine=poison.entries)
+    return Decision(
+        restart=True,
+        reason=poison.reason,
+        charged_fault_class=FaultClass.POISON,
+        data_to_quarantine=poison.data_to_quarantine,
+    )
 
 
 def _not_restorable(job: Job, verdict: Verdict, failure: Failure) -> Decision:

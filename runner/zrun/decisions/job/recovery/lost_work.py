@@ -12,7 +12,7 @@ from zrun.decisions.transitions import Stage
 def record_recovery(context: EventContext, origin: str) -> None:
     """Close the incident that preceded the current attempt, and record its cost."""
     incident = context.job.open_incident
-    current = context.job.current
+    current = context.job.latest_attempt
     if incident is None or current is None or incident.attempt >= current.number:
         return
     _record_cost(context, incident, current)
@@ -47,7 +47,9 @@ def _step_before_failure(job: Job, failed_attempt: AttemptRecord) -> int | None:
     if failed_attempt.end_unseen or last_trained.end_unseen:
         return None
     # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
-    return max(failed_attempt.reached, last_trained.reached if last_trained.incident else 0)
+    return max(
+        failed_attempt.highest_completed_step, last_trained.highest_completed_step if last_trained.incident else 0
+    )
 
 
 def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
@@ -60,7 +62,7 @@ def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
         return  # no resume has been seen, or it goes back to an older checkpoint on purpose
 
     incident = context.job.incidents[ended.incident - 1]
-    incident.steps_lost = max(0, ended.reached - current.resumed_step)
+    incident.steps_lost = max(0, ended.highest_completed_step - current.resumed_step)
     context.update_incident(incident)
 
 

@@ -19,7 +19,7 @@ from zrun.core.diagnosis.outage import Outage, name_awaited
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.root_cause.classify import Weight, weigh
+from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import Stage
 from zrun.spec.field_types.units import show_duration
@@ -68,7 +68,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     """
     failure = verdict.failure
     # A weight above WEAK marks a secondary failure: the rank has only lost a peer, or zrun has ended it.
-    if failure is None or verdict.fault is not FaultClass.CRASH or weigh(failure) > Weight.WEAK:
+    if failure is None or verdict.fault is not FaultClass.CRASH or root_cause_weight(failure) > Weight.WEAK:
         return verdict
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
         return verdict
@@ -85,7 +85,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
 
 def _failed_in_set_up(job: Job, failure: Failure) -> bool:
     """Return whether the attempt has failed before any step, and no leak (`growth`) or limit on files explains that."""
-    has_stepped = failure.phase == "step" or (job.current is not None and bool(job.current.first_step))
+    has_stepped = failure.phase == "step" or (job.latest_attempt is not None and bool(job.latest_attempt.first_step))
     return not has_stepped and failure.code in _SET_UP_FAILURES and not (failure.growth or failure.open_files_limit)
 
 
@@ -164,7 +164,7 @@ def _earlier_outage_attempts(job: Job) -> list[AttemptRecord]:
         if attempt.number <= job.launched_after:
             break
         verdict = job.incidents[attempt.incident - 1].verdict if attempt.incident else None
-        if attempt is not job.current and verdict is not None and verdict.fault is FaultClass.OUTAGE:
+        if attempt is not job.latest_attempt and verdict is not None and verdict.fault is FaultClass.OUTAGE:
             attempts.insert(0, attempt)
         if attempt.completed > attempt.best_before:
             break
@@ -195,4 +195,4 @@ def _name_awaited(job: Job, latest: Incident) -> str:
 
 
 def _has_taken_a_step(job: Job) -> bool:
-    return job.best_step > 0 or any(attempt.first_step or attempt.reached for attempt in job.attempts)
+    return job.best_step > 0 or any(attempt.first_step or attempt.highest_completed_step for attempt in job.attempts)

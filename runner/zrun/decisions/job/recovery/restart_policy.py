@@ -92,7 +92,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     # After an exception, the retry saves just before the failed step. This attempt has failed in that very save.
     if ended_in_retry_save(job, incident):
         reason = f"zrun's own save of step {job.spent.save_at} was under way; trying without it, which uses no restart"
-        return Decision(restart=True, reason=reason, free=True)
+        return Decision(restart=True, reason=reason, is_exempt_from_limits=True)
 
     if spec.restart.policy == "never":
         return Decision(restart=False, reason="restart.policy is never")
@@ -133,14 +133,16 @@ def _decide_for_outage(
         if outage_wait.delay_s is None:  # there is to be no further try
             return Decision(restart=False, reason=outage_wait.reason)
         delay_s = 0.0 if all_leave else outage_wait.delay_s
-        return Decision(restart=True, reason=outage_wait.reason, backoff_s=delay_s, free=True, waits=True)
+        return Decision(
+            restart=True, reason=outage_wait.reason, backoff_s=delay_s, is_exempt_from_limits=True, is_outage_retry=True
+        )
 
     # The wait is over, so the outage counts like any other fault.
     decision = _decide_by_cause(job, attempt, incident, verdict, rule)
     if decision.restart or decision.hint:
         return decision
     # The job fails without more specific advice. Name the outage as the reason, and not a bug or a budget.
-    return replace(decision, reason=describe_end_of_wait(job, incident), recurs=False)
+    return replace(decision, reason=describe_end_of_wait(job, incident), is_expected_to_recur=False)
 
 
 def _decide_by_cause(
@@ -191,7 +193,7 @@ def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) ->
             return Decision(restart=False, reason=f"not retried: {limit} attempts in a row were refused", hint=hint)
 
     plan = "leaving the resume to the script; " if _has_code(incident, ErrorCode.LOOP_REFUSED) else ""
-    return Decision(restart=True, reason=f"{plan}this uses no restart", free=True)
+    return Decision(restart=True, reason=f"{plan}this uses no restart", is_exempt_from_limits=True)
 
 
 def _decide_for_final_error(job: Job, spec: JobSpec, incident: Incident, verdict: Verdict) -> Decision | None:
@@ -219,7 +221,9 @@ def _decide_for_resume_option(job: Job, incident: Incident) -> Decision | None:
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
     refused_values = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refused_values < _MAX_OPTION_TRIES:
-        return Decision(restart=True, reason="trying the next value for the script's resume option", free=True)
+        return Decision(
+            restart=True, reason="trying the next value for the script's resume option", is_exempt_from_limits=True
+        )
     return None
 
 

@@ -90,7 +90,7 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
 
 def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
     """Return the newest of zrun's own states that a restart may use."""
-    current = job.current
+    current = job.latest_attempt
     # `state_refused` means that zrun has declined to resume the script's loop in that attempt. No state that was saved
     # until then will be restored.
     if current is None or current.state_refused:
@@ -160,11 +160,13 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     is_plain = protection.loop == "plain"
 
     advice = ""
-    zrun_is_saving = protection.saver == "zrun" and job.current is not None and not job.current.state_refused
+    zrun_is_saving = (
+        protection.saver == "zrun" and job.latest_attempt is not None and not job.latest_attempt.state_refused
+    )
     # Once the job is over, zrun will save nothing more. If the script has saved, explain why that does not help.
-    if zrun_is_saving and not (job.over and save is not None):
+    if zrun_is_saving and not (job.has_ended and save is not None):
         obstacle = Obstacle.NOT_SAVED_YET
-        advice = "" if job.over else f"`zrun save {job.job}` saves it now."
+        advice = "" if job.has_ended else f"`zrun save {job.job}` saves it now."
     elif spec.observe:
         obstacle = Obstacle.OBSERVED
     elif spec.checkpoint.resume == "never":

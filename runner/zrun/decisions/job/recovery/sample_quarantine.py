@@ -16,7 +16,7 @@ from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision
-from zrun.decisions.job.recovery.batch_strikes import frame_of
+from zrun.decisions.job.recovery.batch_strikes import batch_failure_signature
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import Incident, Job
 
@@ -38,7 +38,7 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
     if lifted := _find_disproved(job, incident):
         labels = format_list([sample.label for sample in lifted], _MAX_NAMED)
         reason = f"the cause is not single samples: reading failed again with a substitute for {labels}"
-        return QuarantineDecision(f"{reason}; the replacement is undone", lift=tuple(map(str, lifted)))
+        return QuarantineDecision(f"{reason}; the replacement is undone", data_to_unquarantine=tuple(map(str, lifted)))
 
     data = job.spec.data
     guilty = [suspect for suspect in _find_suspects(job, incident) if suspect.strikes >= data.quarantine_after]
@@ -127,7 +127,7 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     if not spent.poison_attempt or job.best_step >= spent.poison_step:
         return []
 
-    is_same_error = spent.poison_frame == frame_of(job, cause)
+    is_same_error = spent.poison_frame == batch_failure_signature(job, cause)
     nothing_is_readable = is_same_error and all(read["spare"] is None for read in reads)
     if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
         return []

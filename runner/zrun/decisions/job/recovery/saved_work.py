@@ -44,12 +44,12 @@ def describe_saves(job: Job) -> str:
     if (step := own_checkpoint_step(job)) is not None:
         return f"the newest checkpoint is step {step}"
     point = find_resume_point(job)
-    attempt = job.current
+    attempt = job.latest_attempt
     if point is None or attempt is None or (script_save := job.script_save) is None:
         return "zrun saved no checkpoint of its own"
 
     text = f"the script's last save that zrun saw finish is of {name_step(script_save.save.step, job.script_origin)}"
-    everything = f"all {attempt.reached} steps" if attempt.reached > 1 else "all steps"
+    everything = f"all {attempt.highest_completed_step} steps" if attempt.highest_completed_step > 1 else "all steps"
     if point.obstacle is Obstacle.IGNORED:
         return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"
     if point.obstacle is Obstacle.EXPORT:
@@ -58,11 +58,11 @@ def describe_saves(job: Job) -> str:
     if script_save.attempt != attempt.number and script_save.save.step != attempt.resumed_step:
         return f"{text} of attempt {script_save.attempt}"
     # The ranks have left their work to other processes, whose steps zrun has not counted.
-    if not attempt.watched:
+    if not attempt.were_steps_observable:
         return text
-    text += f"; steps lost since then: {max(0, attempt.reached - script_save.save.step)}"
+    text += f"; steps lost since then: {max(0, attempt.highest_completed_step - script_save.save.step)}"
     is_certain = point.source is ResumeKind.SCRIPT
-    return text if is_certain else f"{text} if the script loads it, and otherwise all {attempt.reached}"
+    return text if is_certain else f"{text} if the script loads it, and otherwise all {attempt.highest_completed_step}"
 
 
 def own_checkpoint_step(job: Job) -> int | None:

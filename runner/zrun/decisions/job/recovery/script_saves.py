@@ -68,14 +68,14 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     if event.save.step > job.best_saved_step and not event.save.is_export:  # an export lacks the optimizer's state
         job.best_saved_step = event.save.step
         # Since V7, a newer save counts as progress, even if an earlier attempt had trained further.
-        if job.policy >= Policy.V7 and job.current is not None and event.attempt == job.attempt:
-            job.current.has_newer_save = True
+        if job.policy >= Policy.V7 and job.latest_attempt is not None and event.attempt == job.attempt:
+            job.latest_attempt.has_newer_save = True
 
     if job.pending_stop is not None:
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 
 
-def hold_s(context: EventContext, within_s: float) -> float:
+def next_save_wait_s(context: EventContext, within_s: float) -> float:
     """Return how long to wait for the next save: 0 unless it is due within half of the time that is left.
 
     A script that saves every 40 s (`next_s`), and did so 30 s ago, is given 1.25 * 40 + 2 - 30 = 22 s. That needs a

@@ -10,7 +10,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.classify import short_type, weigh
+from zrun.decisions.root_cause.classify import root_cause_weight, short_type
 from zrun.decisions.root_cause.excerpt import raised_by_import
 from zrun.decisions.root_cause.verdict import Verdict
 
@@ -89,8 +89,8 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
 
-    # `weigh` tells a cause from a secondary failure, such as a lost connection. Only failures of the same weight count.
-    alike = [other for other in incident.failures if weigh(other) is weigh(failure)]
+    # `root_cause_weight` tells a cause from a secondary failure, such as a lost connection. Only failures of the same weight count.
+    alike = [other for other in incident.failures if root_cause_weight(other) is root_cause_weight(failure)]
     failed_ranks = {other.rank for other in alike if _signature(other) == _signature(failure)}
     world_size = _count_ranks(job, attempt)
     return world_size is not None and len(failed_ranks) >= world_size
@@ -98,7 +98,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
 
 def _count_ranks(job: Job, attempt: AttemptRecord) -> int | None:
     """Return the attempt's number of ranks, or None if that is not known yet."""
-    reported = attempt.world  # None until every node has reported its ranks
+    reported = attempt.world_size  # None until every node has reported its ranks
     nproc = job.spec.nproc_per_node if job.spec is not None else 0
     if not isinstance(nproc, int):  # with a word such as "auto", only the nodes know the number
         return reported

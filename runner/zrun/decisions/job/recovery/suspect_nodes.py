@@ -55,7 +55,7 @@ def decide_for_new_nodes(newcomers: tuple[str, ...]) -> Decision:
         f"the job has run on other nodes and could not be started on {', '.join(newcomers)}: continuing on the "
         "remaining nodes"
     )
-    return Decision(restart=True, reason=reason, unfit=newcomers)
+    return Decision(restart=True, reason=reason, nodes_unable_to_start=newcomers)
 
 
 def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
@@ -67,13 +67,13 @@ def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...
     names = ", ".join(broken)
     replaceable = can_continue_without(job, broken)
     if replaceable and all(job.nodes[node].hardware_problem for node in broken):
-        return Decision(restart=True, reason=f"continuing without {names}", exclude=broken)
+        return Decision(restart=True, reason=f"continuing without {names}", nodes_to_exclude=broken)
 
     decision = decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
     if not decision.restart:
         return replace(decision, hint=f"repair or replace {names} (see `zrun doctor`), then run `zrun resume`")
     if replaceable:
-        return replace(decision, reason=f"continuing without {names}", backoff_s=0.0, exclude=broken)
+        return replace(decision, reason=f"continuing without {names}", backoff_s=0.0, nodes_to_exclude=broken)
     return replace(decision, reason=f"no node can replace {names}; {decision.reason}")
 
 
@@ -85,4 +85,4 @@ def decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdict
         return None
     reason = f"the same failure twice on {move.node}: moving its ranks to another node"
     steps = steps_to_synchronize(job, verdict.failure)
-    return Decision(restart=True, reason=reason, exclude=(move.node,), move=move, sync_steps=steps)
+    return Decision(restart=True, reason=reason, nodes_to_exclude=(move.node,), move=move, sync_steps=steps)
