@@ -87,6 +87,7 @@ def _walk(value: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
     if classify(value) is not None or len(path) >= _MAX_DEPTH:
         return
 
+    # A list may hold state dicts, as in `optimizer_states.0`. Its other elements get no key, and cannot be mapped.
     if isinstance(value, (list, tuple)):
         value = {index: child for index, child in enumerate(value) if isinstance(child, Mapping)}
     if isinstance(value, Mapping):

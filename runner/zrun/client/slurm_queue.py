@@ -82,7 +82,7 @@ class Queue:
             return {}
 
         facts = {}
-        if self.local_cluster():
+        if self.local_cluster():  # if Slurm cannot even tell its name, a second query would only wait again
             facts = slurm_commands.describe(record["job"], self.remote_cluster(record), ANSWER_S)
         if not facts:
             self._silent_until[record["cluster"]] = time.monotonic() + QUERY_S[0]
@@ -101,7 +101,8 @@ def look_up(folder: RunFolder | None) -> Standing | None:
     if folder is None or record is None:
         return None
 
-    # A coordinator renews the state before it removes the request, so the request is looked for first.
+    # On a resume, the coordinator first updates the run's state, and then removes the request's file. Reading them in
+    # the opposite order ensures that an outdated state is never seen without the request.
     is_resuming = os.path.exists(folder.resume_request)  # noqa: PTH110 - Path.exists raises for an unreadable run
     is_stopped = slurm_record.is_stop_requested(folder)
     standing = Standing(record, read_state(folder), is_stopped=is_stopped, is_resuming=is_resuming)
@@ -159,9 +160,10 @@ def _must_ask_slurm(folder: RunFolder, standing: Standing) -> bool:
     if is_inside(standing.record):  # the batch script decides by the run's own state
         return False
     if not standing.has_begun:
-        return True
+        return True  # only Slurm knows whether the job still waits, or was cancelled
     if standing.run_state == JobState.SUCCEEDED or (standing.is_stopped and standing.run_state in FINAL):
-        return False
+        return False  # no requeue continues such a run
+    # Any other run may be requeued. Ask if this machine can, unless the job has gone on with another run.
     return slurm_commands.is_installed() and find_successor(folder) is None
 
 
@@ -181,6 +183,7 @@ def _describe(folder: RunFolder, standing: Standing) -> dict[str, str]:
     end = stored_end.copy()
     if state == FORGOTTEN:
         end["is_forgotten"] = True
+        # Use the end that an earlier query has seen. Without one, a job that never ran counts as cancelled.
         end["state"] = stored_end["state"] or ("CANCELLED" if _has_never_started(standing) else FORGOTTEN)
     elif state:
         end["state"] = state if state in ENDED else ""  # `scontrol requeue` brings an ended job back

@@ -59,7 +59,7 @@ class LaunchMessages:
     def read(self, job: JobRecord) -> list[Notification]:
         """Return all messages of the job's launches, oldest first. There are none while the storage is away."""
         if not job.spec.may_run_own_launcher:
-            return []
+            return []  # a plain training script makes no launches
         try:
             text = self._storage.call(partial(read_plain, job.folder.launch_messages))
             return [msgspec.convert(line, Notification) for line in parse_objects(text.splitlines())]

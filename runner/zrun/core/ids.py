@@ -12,7 +12,7 @@ from typing import Final, NewType
 JobId = NewType("JobId", str)
 
 NAME: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9_.]{0,62}")
-"""A valid job name, once the letters and digits of other scripts are replaced by ASCII ones."""
+"""A valid job name, once the letters and digits of other alphabets are replaced by ASCII ones."""
 _LONGEST_NAME_BYTES: Final = 200
 """Leaves room in a file name for what is appended to it."""
 JOB_ID: Final = re.compile(r"[a-z0-9][-a-z0-9]{0,67}-[0-9a-f]{4,8}")

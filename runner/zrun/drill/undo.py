@@ -2,6 +2,7 @@
 
 Two things are restored, in this order: the *content* of each file that the run has written in place, and each *name*
 that it has created, removed or given to another file. originals.py has kept what is needed for both.
+For example, appending to log.txt changes a content, and renaming a new file to best.pt changes a name.
 
 A *drill* runs the user's job several times, and each run must find the same files. The *journal* (journal.py) lists one
 run's changes. What the run has written goes to a folder called `aside`, so that the runs can be compared.
@@ -36,6 +37,7 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
         return []
 
     problems: list[str] = []
+    # `is_undone` means that an earlier call has restored everything, and was killed while it cleaned up.
     if not journal.is_undone:
         if after_kill:  # first, because this attempt changes files too, and may be killed in turn
             journal.add(changed_since=_find_changed_since(journal))
@@ -121,7 +123,7 @@ def _restore_content(journal: Journal, path: Path, aside: Path) -> None:
     if is_replaced or file in journal.changed_since:
         if not copies.has_same_content(content_copy, file):
             raise _ChangedSinceError
-        return
+        return  # someone else has put the original bytes back
 
     # Keep the run's version for the comparison, unless the run went on to remove or replace the file or its folder.
     if not journal.will_restore_whole(path) and not copies.has_same_content(content_copy, file):
@@ -136,7 +138,7 @@ def _restore_name(journal: Journal, path: Path, aside: Path) -> None:
 
     NEW_FOLDER   it did not exist: remove it if it is empty by now
     KEPT         it existed, and the drill has the original: bring that back
-    NEW          it did not exist: move the run's file aside
+    NEW          it did not exist: move the run's file aside, unless it is gone or someone has changed it since
     """
     was = journal.prior_states[path]
     current = copies.status(path)

@@ -32,7 +32,8 @@ class StartingRank(NamedTuple):
 
 
 def is_before_steps(heartbeat: HeartbeatState) -> bool:
-    """Whether a rank runs its script and has completed no step. One that has left its work to others is idle anyway."""
+    """Whether a rank runs its script and has completed no step."""
+    # A rank is expected to look idle once it has called exec, left its work to others, finished or failed.
     is_watched = not heartbeat.flags & (Flag.REPLACED | Flag.UNWATCHED | Flag.FINISHED | Flag.ERROR_REPORT)
     is_starting = heartbeat.phase in {Phase.SETUP, Phase.STEP} and not heartbeat.completed_step
     return is_watched and (is_starting or heartbeat.phase is Phase.FIRST_STEP)
@@ -42,8 +43,8 @@ class IdleStart:
     """Follows one attempt on one node.
 
     `look` counts how long no rank has worked or progressed, apart from those that wait for their peers, which may spin
-    on a GPU. After IDLE_S it asks once for the idle ranks' stacks, and `create_finding` turns their lines into the finding. Any
-    work or progress withdraws that, and starts the count over.
+    on a GPU. After IDLE_S it asks once for the idle ranks' stacks, whose lines go to `create_finding`. Any work or
+    progress withdraws the finding, and starts the count over.
     """
 
     def __init__(self) -> None:
@@ -56,6 +57,7 @@ class IdleStart:
         """Return the ranks whose stacks are wanted. `ranks` is empty unless all are watched and before their steps."""
         unblocked = [starter for starter in ranks if not starter.waits_for_peers]
         places = [starter.place for starter in ranks]
+        # Start over if all ranks wait, as for another node, or if a rank has progressed or is working.
         if not unblocked or places != self._places or any(starter.works for starter in unblocked):
             self._places = places
             self._since = now

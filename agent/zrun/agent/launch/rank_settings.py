@@ -27,6 +27,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         save_at=plan.save_at,
         save_initial=checkpoint.initial,
         resume=plan.resume,
+        # A user who resumes a failed job is expected to have edited its code.
         allow_changed=[*spec.allow_changed, "code"] if plan.after_fix else list(spec.allow_changed),
         keep_last=keep.last,
         keep_explicit=keep.last_explicit,
@@ -34,6 +35,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         fresh=plan.fresh,
         rollback_step=plan.rollback_step,
         quarantined=batches_among(plan.quarantined),
+        # `max_quarantined: 0` turns the replacement of samples off, even of those that are quarantined already.
         bad_samples=[str(sample) for sample in samples_among(plan.quarantined) if spec.data.max_quarantined],
         on_bad_loss=spec.data.on_bad_loss,
         bad_loss_factor=spec.data.bad_loss_factor,

@@ -24,9 +24,11 @@ class DeferredLog:
         self._late: tuple[Future[None], list[bytes]] | None = None
         """The append that has not succeeded yet, and its data."""
         self.cap = log.cap
+        """The limit on the log's size, in bytes."""
 
     @property
     def newest(self) -> float:
+        """The Unix time of the newest line."""
         return self._log.newest
 
     @newest.setter
@@ -35,10 +37,11 @@ class DeferredLog:
 
     @property
     def identity(self) -> tuple[int, int]:
-        """The log's inode and size. Both are 0 while an append is late, so that a later agent does not cut it off."""
+        """The log's inode and size. Both are 0 while an append is pending, so that a later agent does not cut it."""
         return self._log.identity if self._late is None else (0, 0)
 
     def open(self) -> None:
+        """Open the log, and repeat a failed append. Raises OSError if the log cannot take more output yet."""
         self._storage.call(self._log.open)
         if self._late is not None:
             future, parts = self._late  # done, because the calls run in order

@@ -29,8 +29,8 @@ _REPORT_S: Final = 2.0
 class ScriptSaves:
     """Answers the LoopSaver's questions about the script's saves, which the `tracker` counts.
 
-    During training, the saver calls `poll_for_new_save` whenever the `timer` is due. In a stop, it calls `begin_stop`, and trains on
-    while `is_waiting`. Once `awaited_save_has_come`, it calls `end_wait`.
+    During training, the saver calls `poll_for_new_save` whenever the `timer` is due. In a stop, it calls `begin_stop`,
+    and trains on while `is_waiting`. Once `awaited_save_has_come`, it calls `end_wait`.
 
     All ranks must act alike, so each answer is rank 0's, which `from_rank_zero` broadcasts.
     """
@@ -41,12 +41,12 @@ class ScriptSaves:
         self._tracker = tracker
         self._from_rank_zero = from_rank_zero
         self._seen = 0
-        """How many saves the script had finished at the last look."""
+        """How many saves the script had finished at the last poll, or when the stop began."""
         self._awaited_until: float | None = None
         """The Unix time until which a preemption waits for the next save."""
 
     def poll_for_new_save(self) -> bool:
-        """Return whether the script has saved since the last look. Collective."""
+        """Return whether the script has saved since the last poll. Collective."""
         self.timer.saved()  # this only starts the timer's next interval
         count: int = self._from_rank_zero(self._tracker.finished_saves.count)
         has_saved = count > self._seen

@@ -73,7 +73,9 @@ def _encode_instance(value: Any, kind: type) -> Any:
         return {"dtype": value.str} if issubclass(kind, numpy.dtype) else {"named": ["numpy", value.__name__]}
 
     if issubclass(kind, (int, float, str)) and kind is not str:
-        return {"like": [*name_of(kind), str(value)]}  # it can only be compared
+        # This is a subclass, such as `class Label(str)`. Making one would run the script's code, so the tag "like" has
+        # no decoder, and the value can only be compared.
+        return {"like": [*name_of(kind), str(value)]}
     return MISSING
 
 

@@ -67,7 +67,7 @@ class ManagedLoop:
 
         at first     prepare_load, plan, wrap_reads, restore, [on_train_begin], training_began
         each epoch   before_epoch, [on_epoch_begin], epoch_began
-        each step    before_read, [read], batches_read, [train], before_logging, [log, evaluate, save], logged
+        each step    before_read, [read], batches_read, [train], before_logging, [log, evaluate, save], after_logging
         at last      finish, close
 
     `has_callback` means that the script uses ZrunCallback, which makes the extra saves itself.
@@ -87,8 +87,9 @@ class ManagedLoop:
         self._attributes = TrainerAttributes(trainer, managed)
         """The attributes of the trainer, its callbacks and its collator, such as a callback's counter.
 
-        A resume runs `on_train_begin` and `on_epoch_begin` again, which may reset that counter. So the attributes are
-        restored repeatedly until the loop is back at the saved batch. Calls after the `final` one do nothing.
+        A resume runs `on_train_begin` and `on_epoch_begin` again, and may read batches only to skip them. Each of these
+        three may change that counter, so the attributes are restored after each, until the loop is back at the saved
+        batch. That restore is the `final` one, and later calls do nothing.
         """
         self.resize = TrainerResize(trainer, self._load_patches)
         """Converts a saved position if the global batch has changed."""
@@ -139,6 +140,7 @@ class ManagedLoop:
             self.resize.plan(plan, loader)
             # Trainer derives its epoch and batch from a step number, so the stub had to wait for the epoch's length.
             self._stub.write(self.position.stub_step_for(self._saved), plan.max_steps)
+        # "stopped" means that the script has ended the training before its last step, as by early stopping.
         return bool(self._saved.position["stopped"] or self._saved.step >= self.resize.adapt_plan(plan).max_steps)
 
     def wrap_reads(self, wrapper: Callable[..., Any]) -> None:
@@ -263,6 +265,7 @@ class ManagedLoop:
     def epoch_began(self) -> None:
         """Follow the epoch's reads. Call after the callbacks' `on_epoch_begin`."""
         self._attributes.epoch_began()
+        # In a resume within an epoch, `on_epoch_begin` has now run twice for that epoch. Undo the second run.
         self._attributes.restore(final=False)
         self.position.reader.begin_epoch(self.position.batches_to_skip)
         self._batches_before_step = self.position.reader.batches
@@ -286,13 +289,14 @@ class ManagedLoop:
     def batches_read(self) -> None:
         """Check that the step's batches came through `before_read`, and none of a later step."""
         self._seek.patches.remove()
-        count = self.position.reader.batches - self._batches_before_step
+        batches_in_step = self.position.reader.batches - self._batches_before_step
         self._batches_before_step = self.position.reader.batches
         if not self.managed.active:
             return
+        # A subclass's own loop may omit `on_epoch_begin`, or read ahead. zrun would then save a wrong position.
         if not self.position.has_entered_epoch:
             self.managed.step_aside(describe_deviation(self.trainer, "does not announce its epochs"))
-        elif not 0 < count <= self.trainer.args.gradient_accumulation_steps:
+        elif not 0 < batches_in_step <= self.trainer.args.gradient_accumulation_steps:
             self.managed.step_aside(describe_deviation(self.trainer, "reads its batches in its own way"))
 
     def before_logging(self, *args: Any, **kwargs: Any) -> None:
@@ -322,6 +326,7 @@ class ManagedLoop:
 
     def finish(self) -> None:
         """Take the last snapshot. Call before Trainer replaces the weights with the best ones."""
+        # `began_at` is None if the call has never reached `restore`.
         if self.managed.active and self.position.began_at is not None:
             with self.managed.guard:
                 state = self.trainer.state

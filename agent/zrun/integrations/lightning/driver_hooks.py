@@ -14,7 +14,7 @@ from zrun.state.tensors import allowance
 from zrun.watch.rank.context import RankContext
 
 _installed: list[Patches] = []
-"""One entry for each Lightning package that has the hooks. Its `module` has that package's Trainer."""
+"""One entry for each package that has the hooks: `lightning.pytorch`, `pytorch_lightning` or both."""
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
@@ -39,7 +39,10 @@ def install(patches: Patches, _rank: RankContext) -> None:
 def _dispatch(
     method: Callable[..., Any], original: Callable[..., Any], owner: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Pass a call of Lightning's to that `method` of its trainer's loop, or just make it if there is no such loop."""
+    """Pass a call of Lightning's to that `method` of its trainer's ManagedLoop, or else just make the call.
+
+    `owner` is the trainer or one of its parts. A loop `is_needed` while zrun saves its state or has a resume to handle.
+    """
     for loop in running_loops:
         if loop.trainer is getattr(owner, "trainer", owner) and loop.is_needed:
             return method(loop, partial(original, owner, *args, **kwargs))
@@ -65,7 +68,7 @@ def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> ManagedLoop | None:
     """Return the loop of this call of `fit`, or None if zrun keeps no state of it."""
     if not any(isinstance(trainer, patches.module.Trainer) for patches in _installed):
-        return None
+        return None  # this trainer's package lacks the hooks, so a ManagedLoop would get no calls
     managed = ManagedTraining(files, trainer.world_size)
     if managed.active:
         with managed.guard:

@@ -55,7 +55,7 @@ def master_weights(optimizer: Any) -> list[Any]:
     """Return the copies that an engine updates in the place of the parameters, such as fp32 copies of bf16 weights."""
     adapter = adapter_behind(optimizer)
     if adapter is None or adapter.unsupported():
-        return []
+        return []  # an ordinary optimizer has no copies, and zrun cannot read those of an unsupported engine
     return [partition.tensor for group in adapter.master_weights() for partition in group]
 
 

@@ -37,7 +37,7 @@ _OF_OWN_RESUME: Final = (
     Risk.OPTIMIZER_DIFFERS,
     Risk.WEIGHTS_DIFFER,
 )
-"""What a script's own resume can get wrong, and a captured loop would not."""
+"""What a script can get wrong when it loads its own checkpoint. A resume from zrun's state restores all of these."""
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
         "keep it in a buffer, or in the state_dict() and load_state_dict() of an object passed to Session; "

@@ -94,24 +94,25 @@ class InitialLayout:
         for name, parameter in model.parameters.items():
             initial = self._initial_parameters.get(f"{component}/{name}")
             if initial is None:
-                continue
+                continue  # as for a lazy or added parameter, which has no initial form to compare with
             initial_dtype, initial_shape = initial
             was_only_cast = initial_dtype != parameter.dtype and initial_shape == parameter.shape
+            # A load can repeat only the cast of a plain, unsharded parameter. `unrestorable_changes` reports the rest.
             if was_only_cast and model.can_cast(parameter):
                 initial_shapes[name] = _encode_form(name, initial)
         return {INITIAL_SHAPES_KEY: initial_shapes} if initial_shapes else {}
 
     def unrestorable_changes(self, models: Mapping[str, ModuleIndex]) -> list[str]:
         """Describe the parameters that training has added, removed or changed in a way that `adopt` cannot repeat."""
-        now = _parameter_forms(models)
+        current_forms = _parameter_forms(models)
         repeatable = {
             f"{component}/{name}"
             for component, model in models.items()
             for name in self.changed(component, model).get(INITIAL_SHAPES_KEY, ())
         }
 
-        descriptions = [f"{name} was removed" for name in self._initial_parameters if name not in now]
-        for name, form in now.items():
+        descriptions = [f"{name} was removed" for name in self._initial_parameters if name not in current_forms]
+        for name, form in current_forms.items():
             initial = self._initial_parameters.get(name)
             if initial is None and name not in self._lazy:
                 descriptions.append(f"{name} was added")
@@ -167,7 +168,7 @@ def _resize_buffer(model: ModuleIndex, name: str, source: CheckpointReader, full
     shape = source.shape(full_name)
     dtype = source.dtype(full_name)
     if buffer is not None and (is_sharded(buffer) or _form_of(buffer) == (dtype, shape)):
-        return
+        return  # a sharded buffer cannot be replaced by a plain one, and one with the right form needs no change
 
     # A buffer goes to the model's device, unless it was kept apart, like a CPU buffer of a GPU model.
     device = placement.find_device(source, full_name)
@@ -247,13 +248,13 @@ def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> None:
 
 
 def _parameter_forms(models: Mapping[str, ModuleIndex]) -> dict[str, _Form]:
-    shapes: dict[str, _Form] = {}
+    forms: dict[str, _Form] = {}
     for component, model in models.items():
         for name, parameter in model.parameters.items():
             for key, tensor in inner_tensors(f"{component}/{name}", parameter).items():
                 shape, dtype = model.describe(tensor)
-                shapes[key] = dtype, shape
-    return shapes
+                forms[key] = dtype, shape
+    return forms
 
 
 def _describe(form: _Form) -> str:

@@ -17,6 +17,7 @@ class Progress:
     batch: str | None = None
     run_state: dict[str, Any] = field(default_factory=dict)
     quarantined: list[str] = field(default_factory=list)
+    """The ids of the batches that the job skips."""
     strategy: str = ""
     """How the model is distributed, such as "ddp" or "fsdp"."""
 
@@ -35,7 +36,7 @@ class RestoreResult:
     tier: str = "disk"
     """The source: disk, memory or peer. Only disk has a path."""
     has_own_checkpoint: bool = True
-    """False if the job has no checkpoint of its own yet: it starts from another run's, or only has a snapshot."""
+    """False if the job starts from another run's checkpoint, or so far has only a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,8 +67,8 @@ class DataSource(Protocol):
 class TrainState:
     """The objects passed to Session, each given singly, as a list or as a dict by name.
 
-    Create it on every rank before training, so that it can record DDP's bucket order. With `streams`, the generator
-    states are included.
+    Create it on every rank before training, so that it can record DDP's bucket order. `streams` stands for the random
+    generators, and not for data. If it is given, their states are included.
 
     A save calls `flatten`, which indexes the models anew, because training may have changed them. A restore compares
     `layout` with the checkpoint, calls `load`, and once that has succeeded on every rank, `resume`.
@@ -195,7 +195,10 @@ class TrainState:
     # Saving
 
     def flatten(self) -> tuple[list[Shard], dict[str, Any]]:
-        """This rank's shards (not copied: the live memory) and its values. May synchronize with the device."""
+        """Return this rank's shards and its JSON values. May synchronize with the device.
+
+        The shards are the live memory, not copies. The helpers add to the `shards` and `values` that they are given.
+        """
         models = self._reindex()
         self._engines.apply_casts()  # an engine may have put off a cast of the weights
         shards: list[Shard] = []
@@ -210,6 +213,7 @@ class TrainState:
                 models[component] = index_module(self.models[component])  # a hook may have replaced buffers
         for component, model in models.items():
             shards += model_shards(component, model)
+            # Aliases are the further names of tied weights.
             values[component] = {"aliases": model.aliases, **self._initial.changed(component, model)}
 
         # An engine may keep master weights and further state outside the optimizers.
@@ -229,7 +233,7 @@ class TrainState:
             try:
                 flatten_into(SAMPLER, self._sampling_loader.sampler_state(), shards, values)
             except CheckpointError as error:
-                omission_reasons.append(str(error))
+                omission_reasons.append(str(error))  # the save goes on, but a resume cannot restore the sampler
 
         other_shards, other_values = self._flatten_others()
         shards += custom_shards + other_shards
@@ -267,6 +271,7 @@ class TrainState:
         """Return the shards from `flatten` that no optimizer updates: frozen parameters, buffers, and their scales."""
         shards: list[Shard] = []
         for component, model in self._reindex().items():
+            # A quantized module keeps its scales in its custom state.
             if is_quantized(model):
                 save_custom(component, model, custom_modules(component, model), shards, values={})
             trained = {name for name, parameter in model.parameters.items() if parameter.requires_grad}

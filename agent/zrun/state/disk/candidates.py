@@ -1,6 +1,7 @@
 """Lists the checkpoints from which a job could resume, in the order in which to try them. Runs on rank 0.
 
-First come those in the job's own `directory`, newest first, and then those in `start_from`, its `checkpoint.resume`.
+First come those in the job's own `directory`, newest first. Those in `start_from` follow, which is the path that the
+user has given as `checkpoint.resume`.
 """
 
 import errno
@@ -27,7 +28,7 @@ class CheckpointFolder(NamedTuple):
     reason: str
     job: str | None
     transient_errno: int = 0
-    """The number of an error that rank 0 got and that may pass, or 0."""
+    """The errno of a read that has failed on rank 0 but may succeed later, such as EIO. Otherwise 0."""
 
     @property
     def place(self) -> StoragePath:

@@ -17,24 +17,28 @@ from zrun.state.marks import stream_state
 
 
 def choose_source(loader: Any) -> Source:
-    """Prefer the loader's own state to that of its dataset."""
+    """Prefer the loader's own state to that of its dataset. InProcess takes the state of its second argument."""
     if not isinstance(loader, DataLoader):
         if has_state_dict(loader):
             return InProcess(loader, loader)
         return Source(loader, f"{type(loader).__name__} has no state_dict()")
 
+    # If batches arrive in the order in which the workers finish them, their count does not tell which were read.
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         return Source(loader, "the loader has in_order=False")
     if has_state_dict(loader) and not _seeks_by_reading(loader):
         return InProcess(loader, loader)
 
+    # The owner of the state is the dataset, or the stream inside Accelerate's wrapper.
     owner = stream_state.find_owner(loader.dataset)
     if owner is None:
         return Source(loader, f"{type(loader.dataset).__name__} has no state_dict()")
+    # A loader's own `__iter__` may read ahead, so the dataset's state need not match the batches that it has yielded.
     if type(loader).__iter__ is not DataLoader.__iter__:
         return Source(loader, f"{type(loader).__name__} overrides __iter__")
     if not loader.num_workers:
         return InProcess(loader, owner)
+    # Each worker has its own copy of the dataset. zrun reaches those only through the follower's hooks.
     if (follower := get_follower()) is None:
         return Source(loader, "the hook feature loader-workers is off")
     return InWorkers(loader, follower)

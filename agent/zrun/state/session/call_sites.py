@@ -1,8 +1,8 @@
 """Reads from the script's source how it uses a Session's attributes.
 
 Some uses go wrong after a resume, such as counting `run.batches()` from 0, or reading `run.state` before it is
-restored. The Session warns of these, unless a test here shows that the use is harmless. Without the source, every test
-is false.
+restored. The Session warns of these, unless an `only_*` function here shows that the use is harmless. Without the
+source, they all return False.
 """
 
 import ast

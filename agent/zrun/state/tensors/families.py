@@ -79,7 +79,11 @@ def describe_shard(shard: Shard) -> ShardMetadata:
 
 
 def condense(shards: Sequence[ShardMetadata]) -> tuple[Pattern, list[tuple[Sizes, Sizes]]]:
-    """Return one rank's pattern, and its *places*: the offsets and the local shape of each class."""
+    """Return one rank's pattern, and its *places*: the offsets and the local shape of each class.
+
+    In the module's example, rank 1 has the names [q, k, bias] and the classes [0, 0, 1]. Its places are
+    ((4, 0), (4, 4)) for class 0, and ((4,), (4,)) for class 1. Rank 0 has the same pattern, but offsets of 0.
+    """
     class_numbers: dict[tuple[Any, ...], int] = {}
     pattern = Pattern(names=[], classes=[], kinds=[])
     places = []
@@ -144,8 +148,8 @@ def find_families(patterns: Sequence[Any], places: Sequence[Any]) -> tuple[list[
         families.append(Family(names, sorted(holders, key=lambda holder: holder.piece.rank)))
 
     family_numbers = {name: number for number, family in enumerate(families) for name in family.names}
-    units = {pattern_id: group.unit_of_each_shard(family_numbers) for pattern_id, group in groups.items()}
-    return families, [units[id(pattern)] for pattern in patterns]
+    units_by_pattern = {pattern_id: group.unit_of_each_shard(family_numbers) for pattern_id, group in groups.items()}
+    return families, [units_by_pattern[id(pattern)] for pattern in patterns]
 
 
 def _group_names(groups: Iterable[_RankGroup]) -> dict[tuple[_Membership, ...], list[str]]:
@@ -182,6 +186,7 @@ def build_catalog(patterns: Sequence[Any], places: Sequence[Any]) -> Catalog:
                 layouts[layout] = len(layouts)
             listing = Listing(dtype, list(shape), layouts[layout])
             for name in family.names:
+                # The ranks' own copies may differ in dtype or shape. A shared tensor can have only one listing.
                 if tag == PER_RANK:
                     per_rank.setdefault(name, []).append(listing)
                 elif shared.setdefault(name, listing) is not listing:

@@ -44,6 +44,7 @@ class WaitSample:
         """Return whether a wait of the calling thread belongs to this sample.
 
         Autograd's threads work for the training thread, which waits meanwhile. Other threads hold nothing up.
+        A thread is in a backward pass if its graph task id is not -1.
         """
         return self.stream is not None and (
             threading.get_ident() == self._training_thread or torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public name
@@ -62,7 +63,7 @@ class WaitSample:
         self.event_count += 1
 
     def end(self) -> None:
-        if self.open_waits:  # the step has ended inside a hook or a callback
+        if self.open_waits:  # the step has ended inside a wait, as in a hook, so the events would not pair up
             self.abandon()
             return
         self.record_event()

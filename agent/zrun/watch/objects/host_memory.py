@@ -67,7 +67,7 @@ class HostBuffer:
         self._unpinned: deque[torch.Tensor] = deque()
         cuda_device = next((device for device in devices if device.type == "cuda"), None)
         if cuda_device is None or not data.numel() or not is_on("pinning"):
-            return
+            return  # a job on CPUs and an empty buffer need no pinning, and the user may have switched it off
 
         self._unpinned.extend(data[start:end] for start, end in pairwise(_piece_bounds(data)))
         # Unpin when this object is freed, but not at the interpreter's exit.

@@ -31,15 +31,16 @@ def hold_handler(rank: RankContext) -> None:
     Call at the start of each step that can end in a stop, since a script may install its handler at any time.
     """
     if rank.heartbeat is None:
-        return
+        return  # without a heartbeat block, no agent can be asked for a stop
     for number in (signal.SIGTERM, *WARNINGS):
         # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
         current = _signal.getsignal(number)
         if not callable(current) or _is_ours(current):
-            continue
+            continue  # the script has no handler, or it is held already
         # Slurm sends warnings only to the tasks of srun. In any other rank, `signal_numbers` is empty.
         if number != signal.SIGTERM and number not in rank.part(HeldWarnings).signal_numbers:
             continue
+        # Python lets only the main thread set a handler. If another thread trains, the script's handler is not held.
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
 
@@ -53,7 +54,8 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        # STOPS_AT_STEP says that zrun can save for this rank at the end of a step.
+        # STOPS_AT_STEP says that zrun can save for this rank at the end of a step. It no longer will once it has left
+        # the exit to the script, or the agent has ordered one. After the loop, there is no step to wait for either.
         will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (script_owns_exit(rank) or has_agent_ordered_exit(rank))
         if not will_save or left_the_loop(rank):
             self._handler(number, frame)
@@ -73,6 +75,7 @@ def awaited_signal(rank: RankContext) -> int:
     """Return the signal that caused the requested stop if the script has a handler for it, or else 0."""
     if (request := rank.stop_request()) is None or request.kind is not StopKind.STOP:
         return 0
+    # The request may name no signal, although this rank has itself received a SIGTERM.
     number = request.signal or (signal.SIGTERM if rank.has_flag(Flag.TERM_SEEN) else 0)
     return number if number and scripts_handler(number) is not None else 0
 

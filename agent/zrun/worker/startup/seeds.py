@@ -93,6 +93,7 @@ class _Seeder:
 
 def _identify(name: str, module: Any) -> object:
     """Return a value that changes if the script seeds this generator."""
+    # Only torch remembers its seed. For the others the state must do, so a mere draw looks like seeding too.
     return module.initial_seed() if name == "torch" else _STATES[name](module)
 
 

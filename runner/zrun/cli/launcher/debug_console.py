@@ -99,7 +99,7 @@ class DebugConsole:
         if (current := self._current) is None:
             return
 
-        # An unfinished line is shown only once it proves to be the prompt.
+        # An unfinished line is held back until the rank asks for input, which shows that it is the prompt, "(Pdb) ".
         lines, newline, current.unshown = current.unshown.rpartition("\n")
         text = lines + newline
         if current.request and current.unshown:

@@ -2,11 +2,11 @@
 
 Once a second, the follower looks up the run's Standing, which combines its files with Slurm's view of its job:
 
-    is_held     the run still belongs to the Slurm job, which may continue it (unrelated to `scontrol hold`)
-    has_begun   an allocation of this job has started the run; until then, a verdict is that of an earlier job
-    phase       ACTIVE while an allocation has the unfinished run, and UNKNOWN if Slurm does not answer
-    run_state   the state in verdict.json
-    state       that state, corrected by what has happened in Slurm, such as a cancellation in the queue
+    may_continue_run   the run still belongs to the Slurm job, as while that waits in the queue
+    has_begun          an allocation of this job has started the run; until then, a verdict is that of an earlier job
+    phase              ACTIVE while an allocation has the unfinished run, and UNKNOWN if Slurm does not answer
+    run_state          the state in verdict.json
+    state              that state, corrected by what has happened in Slurm, such as a cancellation in the queue
 
 While the coordinator answers, a Viewer shows the job's output and verdict, as after a local launch.
 """
@@ -87,9 +87,11 @@ class SlurmFollower:
 
             self._print_change(standing)
             may_train = standing.has_begun and standing.run_state not in FINAL
+            # A coordinator that answers can be viewed even while Slurm is silent.
             if may_train and standing.phase in {Phase.ACTIVE, Phase.UNKNOWN} and coordinator_responds(self.folder):
                 self._view()
             elif standing.phase is Phase.ACTIVE:
+                # The job runs, but there is no coordinator to view. It may have been lost with the first node.
                 self._check_first_node(standing)
             time.sleep(POLL_S)
 
@@ -142,10 +144,10 @@ class SlurmFollower:
         """Return once zrun's batch script has ended too, so that the caller's next command finds no process left."""
         # Without a `submission`, the batch script is the user's own, and may go on with other work.
         while standing.record["submission"] is not None:
-            facts = slurm_queue.QUEUE.describe(standing.record, standing.run_state)
-            if facts.get("JobState") not in {"RUNNING", "COMPLETING"}:
+            scontrol_fields = slurm_queue.QUEUE.describe(standing.record, standing.run_state)
+            if scontrol_fields.get("JobState") not in {"RUNNING", "COMPLETING"}:
                 return
-            self._print_change(replace(standing, scontrol_fields=facts))
+            self._print_change(replace(standing, scontrol_fields=scontrol_fields))
             time.sleep(POLL_S)
 
     def _finish(self, standing: Standing) -> int:

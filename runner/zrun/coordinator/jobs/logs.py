@@ -31,7 +31,7 @@ class LogQuery:
     """None = the newest."""
     first_error: bool = False
     follow: bool = False
-    """Include a cursor in the response."""
+    """Include a *cursor* in the response: a string that says how far each rank's log has been read."""
     after: str = ""
     """Return only lines after this cursor, including newer attempts unless `attempt` is set."""
 
@@ -44,6 +44,7 @@ def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_r
     attempt = files.select_attempt(folder, query.attempt)
     ranks = files.ranks(folder, attempt)
     missing = sorted((line_filter.ranks or frozenset()) - set(ranks))
+    # A client that follows may name a rank that has not written its log yet.
     if missing and not query.follow:
         raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
 

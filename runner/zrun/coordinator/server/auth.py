@@ -114,6 +114,7 @@ class AuthMiddleware:
             error = f"a token with scope {grant.scope} is not allowed to do this"
             return JSONResponse({"error": error, "hint": "`zrun token` prints the admin token"}, 403)
 
+        # A join token or a node's credential yields no grant, and is valid only for an agent's requests.
         if is_agent_request(scope["type"], method, scope["path"]) and self.accepts_agent_token(_bearer(headers)):
             return None
         return self._reject(scope, headers)
@@ -128,6 +129,7 @@ class AuthMiddleware:
             if wait_s:
                 return rate_limit_response(wait_s)
         elif scope.get("method") == "GET" and "text/html" in headers.get("accept", ""):
+            # A browser has opened a page, so lead its user to the login form.
             return HTMLResponse(_TO_LOGIN, 401, {"www-authenticate": "Bearer"})
         hint = "send Authorization: Bearer TOKEN (see the file `token` in the run directory)"
         return JSONResponse({"error": "a token is needed", "hint": hint}, 401, {"www-authenticate": "Bearer"})
@@ -149,6 +151,8 @@ class AuthMiddleware:
             return True
         if not self._is_bound_to_all:
             return False
+
+        # A server that listens on all interfaces may be reached under any of the machine's addresses.
         try:
             ipaddress.ip_address(name)  # DNS rebinding needs a name, so IP addresses are safe
         except ValueError:

@@ -21,18 +21,18 @@ _WHERE_SIZE: Final = 128
 class TimeKeeper:
     """Divides the training thread's time among the parts, from the end of its first step on.
 
-    To time something, take `mark()` before it and call `add_time_since` after it. Marks come from a clock that stands still
-    for all time that has been charged. Spans may therefore nest: the inner one gets its time, and the outer one what
-    is left. An evaluation or a save also keeps its waits for data and for other ranks.
+    To time something, take `mark()` before it and call `add_time_since` after it. Marks come from a clock that stands
+    still for all time that has been charged. Spans may therefore nest: the inner one gets its time, and the outer one
+    what is left. Within an evaluation or a save, waits for data and for other ranks count as that phase's time.
 
     The account is published at the end of each step, evaluation and save. Two readings thus differ by whole steps.
 
     An example of nested spans, with the real time on the left:
 
-        0 s    outer = mark()         returns 0
-        1 s    inner = mark()         returns 1
-        3 s    charge(DATA, inner)    DATA gets 2 s, and the clock of the marks is back at 1
-        5 s    charge(ZRUN, outer)    ZRUN gets the other 3 s
+        0 s    outer = mark()                 returns 0
+        1 s    inner = mark()                 returns 1
+        3 s    add_time_since(DATA, inner)    DATA gets 2 s, and the clock of the marks is back at 1
+        5 s    add_time_since(ZRUN, outer)    ZRUN gets the other 3 s
     """
 
     def __init__(self, block: mmap.mmap, rank: int) -> None:
@@ -65,7 +65,6 @@ class TimeKeeper:
         return time.monotonic() - self._charged_s
 
     def add_time_since(self, part: Part, mark: float) -> None:
-        """Give the part the time since the mark."""
         self.add(part, time.monotonic() - self._charged_s - mark)
 
     def add(self, part: Part, seconds: float) -> None:
@@ -110,6 +109,7 @@ class TimeKeeper:
         reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]
         if self._device_wait:
             # The share refers to the step including its reads, but only time that no part has yet can be charged.
+            # With 8 s uncharged, 2 s of reads and a share of 0.3, RANKS gets min(8, 0.3 * 10) = 3 s.
             uncharged_s = self.mark() - self._step_mark
             step_s = uncharged_s + reads_s - self._earlier_reads_s
             self.add(Part.RANKS, min(uncharged_s, self._device_wait * step_s))

@@ -16,6 +16,7 @@ from zrun.decisions.job.state import Incident, Job
 class Row(NamedTuple):
     """One piece of advice, with the phase and the sign that it needs.
 
+    A *sign* is something that zrun has observed, such as LEAK for a use of memory that has kept growing.
     A phase or a sign of None matches any. The text's fields are filled from `Evidence.template_values`, for example:
 
         {at}          " at train.py:52", or nothing if no line is to blame

@@ -1,11 +1,11 @@
-"""Groups the ranks by where they are, once they have taken different paths through the script. Pure.
+"""Sorts the ranks by where they are, once they have taken different paths through the script. Pure.
 
-The coordinator journals the groups. root_cause/disagreement.py decides whether they are an incident's cause.
+A *path* (`RankPath`) is one place, with the ranks that are there. With an all-reduce under `if rank == 0`, one path has
+rank 0 in all_reduce, and another has ranks 1 to 3 in the barrier that follows. The coordinator journals the paths, and
+root_cause/disagreement.py decides whether they are an incident's cause.
 
-With an all-reduce under `if rank == 0`, for example, one `RankPath` has rank 0 in all_reduce, and another has ranks 1
-to 3 in the barrier that follows. `rows` are the ranks' heartbeats, and `standings` has each rank's newest collective in
-each process group. That is a *position*, with the collective's `sequence` number in its group, and whether the rank is
-still `is_inside_collective` it.
+`rows` are the ranks' heartbeats, and `standings` has each rank's newest collective in each process group. That is a
+*position*, with the collective's `sequence` number in its group, and whether the rank is still inside it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,7 +23,7 @@ from zrun.wire.report import JobReport
 
 
 def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Sequence[JobReport]) -> list[RankPath]:
-    """Return the groups of all ranks, without their source lines. `reports` are those of the attempt's nodes."""
+    """Return the paths of all ranks, without their source lines. `reports` are those of the attempt's nodes."""
     phase_names = {rank: name for report in reports for rank, name in report.phase_names.items()}
     modules = {rank: names for report in reports for rank, names in report.sharded_modules.items()}
 
@@ -84,7 +84,7 @@ def _find_waits(standings: Standings) -> dict[int, GroupPosition]:
 
 
 def add_source_lines(paths: Iterable[RankPath], lines: Mapping[int, str], calls: Mapping[int, str]) -> list[RankPath]:
-    """Split the groups by their ranks' lines in the user's code, and by the library functions below those."""
+    """Split the paths by their ranks' lines in the user's code, and by the library functions below those."""
     single_paths = []
     for path in paths:
         for rank in path.ranks:
@@ -96,7 +96,7 @@ def add_source_lines(paths: Iterable[RankPath], lines: Mapping[int, str], calls:
 
 
 def merge_paths(paths: Iterable[RankPath]) -> list[RankPath]:
-    """Join the groups that differ only in their ranks, and order them by their first rank."""
+    """Join the paths that differ only in their ranks, and order them by their first rank."""
     ranks_by_place: dict[RankPath, list[int]] = {}
     for path in paths:
         ranks_by_place.setdefault(structs.replace(path, ranks=()), []).extend(path.ranks)

@@ -30,7 +30,7 @@ _NO_ANSWER: Final = CheckOutcome("startup", "the agent did not answer")
 
 @dataclass(slots=True, eq=False)
 class PairTest:
-    """One pair's test in progress. `entered_all_reduce_at` holds the time at which each node entered the all-reduce."""
+    """One pair's test in progress. The dicts are by node, and `answered_at` is the time of the latest outcome."""
 
     nodes: Pair
     deadline: float
@@ -109,7 +109,7 @@ class Check:
             running = [test for test in running if test.reducing_s(now) is not None]
 
         limit_s = self._overdue_after_s()
-        # Keep waiting unless every unfinished test is overdue.
+        # Keep waiting while there is no limit yet, or while some unfinished test is still within it.
         if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
             return None
 

@@ -28,7 +28,8 @@ _TEMPORARY: Final = "<temporary>"
 class TemporaryPaths:
     """Reads the paths of a command that was given in `workdir` at the time `began`.
 
-    `without_ports` is applied to a file's text before its digest is taken, and `without_times` to a folder's name.
+    Ports and times may differ between equal launches. So `without_ports` is applied to a file's text before its digest
+    is taken, and `without_times` to a folder's name.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class TemporaryPaths:
         is_temporary = root is not None
         is_written = by_command and path.lstat().st_mtime >= self._began
         if not is_temporary and not is_written:
-            return None
+            return None  # an ordinary path, such as configs/base.yaml
         return self._as_file(text, path, is_temporary=is_temporary, is_written=is_written)
 
     def _as_file(self, text: str, path: Path, *, is_temporary: bool, is_written: bool) -> Value | None:
@@ -103,7 +104,8 @@ class TemporaryPaths:
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
         is_private_folder = bool(parts) and top.is_dir() and stat.S_IMODE(top.stat().st_mode) == 0o700
-        if is_private_folder and not self._workdir.is_relative_to(top):  # as `mktemp -d` makes it
+        # `mktemp -d` makes a private folder. If the project itself lies in that folder, its name still counts.
+        if is_private_folder and not self._workdir.is_relative_to(top):
             parts[0] = _TEMPORARY
         elif root == _SHARED_ROOT:
             return None

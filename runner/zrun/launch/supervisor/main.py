@@ -53,7 +53,7 @@ class Supervisor(Supervision[Child]):
     or stop the job. Once the job is final, it means that the viewer has read the verdict.
 
     `log`, `start_child`, `collect_exits`, `wait` and `end` implement the base class's abstract methods. That class owns
-    the pipe, which is written at `_wakeup_write_fd` and read at `_wakeup_read_fd`. Its `_handle_child_exit` schedules a child's restart.
+    the wakeup pipe, and its `_handle_child_exit` schedules a child's restart.
 
     `coordinator_command(port)` and `agent_command()` build the command line for each start. `term_stops` is set under
     Slurm, where SIGTERM may mean that the user has cancelled the job.
@@ -110,9 +110,8 @@ class Supervisor(Supervision[Child]):
 
     def _on_term(self) -> None:
         if self._is_job_final():
-            self.is_verdict_delivered = (
-                True  # the loop then dismisses the coordinator, which would otherwise wait for the viewer
-            )
+            # The loop then dismisses the coordinator, which would otherwise wait for the viewer.
+            self.is_verdict_delivered = True
         elif self._term_request_due is None:
             self._term_request_due = 0.0  # due at once; `wait` sends the request
 
@@ -139,6 +138,7 @@ class Supervisor(Supervision[Child]):
 
         if self.is_replacement:
             log("replacing a supervisor that has died")
+            # If the coordinator has to be restarted, it gets the port that its clients already know.
             self.port = urlsplit(read_coordinator(self.folder)["address"]).port or 0
             self._write_state()
 
@@ -195,6 +195,7 @@ class Supervisor(Supervision[Child]):
 
     def end(self) -> None:
         """Send the agent SIGTERM, kill its session after a grace period, then kill remaining orphans."""
+        # Normally the loop has dismissed the coordinator. If the supervisor has given up, it may still be running.
         if self.failure_reason:
             self.coordinator.signal(self.coordinator_exit_signal)
         self.agent.signal(signal.SIGTERM)

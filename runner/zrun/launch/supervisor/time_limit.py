@@ -66,6 +66,7 @@ class TimeLimitWatch:
         self._folder = folder
         self._log = log
         self._spec = read_spec(folder)
+        # Only a Slurm job has a time limit, and a job that zrun only observes is not asked to save for it.
         self.due = time.monotonic() + SLACK_S if slurm_job.from_env() and not self._spec["observe"] else math.inf
         self._end = time.monotonic() + slurm_job.seconds_to_initial_limit()
         """The monotonic time at which the allocation ends. It is infinite if that is unknown, or without a limit."""

@@ -24,8 +24,7 @@ def translate(translation: Translation) -> None:
 
 def _choose_interpreter(translation: Translation, python: str) -> None:
     """Set the job's interpreter from the command's first word, unless that means the default one."""
-    # `uses_shell_path` asks for the Python that the user's shell would run. But a setup command, which a wrapper such as
-    # `uv run` becomes, will choose its own.
+    # Look up a bare name as the user's shell would. A setup command, as from `uv run`, chooses its own Python instead.
     if translation.uses_shell_path and "setup" not in translation.settings and "/" not in python:
         on_path = shutil.which(python, path=translation.environment.get("PATH"))
         if on_path and Path(on_path).parent != Path(sys.executable).parent:  # it is not in zrun's own environment
@@ -42,8 +41,8 @@ def _translate_options(translation: Translation, words: list[str]) -> None:
     """Consume the interpreter's options at the front of `words`, and make the rest the job's program."""
     flags = ""
     warnings = []
-    module = False
-    while words and words[0].startswith("-") and not module:
+    runs_module = False
+    while words and words[0].startswith("-") and not runs_module:
         word = words.pop(0)
         # A value may be attached, as in `-Wignore`, or be the next word, as in `-W ignore`.
         letter = word[1:2]
@@ -53,7 +52,7 @@ def _translate_options(translation: Translation, words: list[str]) -> None:
 
         if letter == "m" and value:
             words = [value, *words]
-            module = True
+            runs_module = True
         elif letter == "W":
             warnings.append(value)
             translation.set("env.PYTHONWARNINGS", ",".join(warnings), "python -W")
@@ -70,4 +69,4 @@ def _translate_options(translation: Translation, words: list[str]) -> None:
     for letter in flags.replace("u", ""):
         translation.set(f"env.{_FLAGS[letter]}", str(flags.count(letter)), f"python -{letter}")
     translation.is_executable = False  # what remains is run by Python, and is no executable of its own
-    translation.set_program(words, module=module, no_python=False)
+    translation.set_program(words, module=runs_module, no_python=False)

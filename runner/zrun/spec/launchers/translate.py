@@ -56,6 +56,7 @@ def translate(translation: Translation) -> None:
 def translates_to_installed_program(scratch: Translation) -> bool:
     """Whether a command comes down to an installed program, without a launcher in front. Raises Wrong.
 
+    `.venv/bin/my-trainer fit` does, unlike `train.py`, `bash train.sh` and `torchrun train.py`.
     This translates `scratch` in place, so the caller must not use it for the job.
     """
     scratch.once_per_node = True
@@ -138,9 +139,10 @@ def _resolve_python_program(translation: Translation, installed: Path | None, in
     if installed:
         translation.run[0] = str(installed)
 
-    # `uses_shell_path` says that the command must act as in the user's shell. If pipx or `uv tool` has installed zrun
-    # apart from the user's packages, zrun's own Python is no substitute for the shebang's.
+    # If pipx or `uv tool` has installed zrun apart from the user's packages, zrun's own Python lacks them. It is then
+    # no substitute for the Python that the user's shell would run.
     needs_users_python = translation.uses_shell_path and is_installed_apart()
+    # A file that is run as a program, such as one that pip has installed, gets the Python that it asks for.
     obeys_shebang = installed or translation.is_executable or needs_users_python
     # The folder is "." for a bare `python3`. Neither that nor the Python of zrun's environment needs a setting.
     names_other_python = str(Path(interpreter).parent) not in (".", *training_folders())
@@ -155,7 +157,7 @@ def _resolve_other_program(translation: Translation, installed: Path | None, hea
     # A wrapper such as `uv run` has become the job's `setup`, which may put the program on PATH only later.
     may_be_installed = installed is not None or "setup" in translation.settings
     if translation.once_per_node and may_be_installed:
-        translation.is_executable = True
+        translation.is_executable = True  # once per node, even an unknown launcher is safe to run
     if installed and not (is_shell or translation.is_executable):
         # It may be an unknown launcher, which must not run once per rank. So the user has to set `launcher: exec`.
         return

@@ -39,7 +39,7 @@ class Translation:
     is_executable: bool = False
     """`run` is a program, not a Python script."""
     once_per_node: bool = False
-    """`run` runs as it is, so a launcher is left in it."""
+    """Each node starts the command once, so a launcher such as torchrun is left in it to start the ranks."""
     uses_shell_path: bool = False
     """Programs are those that the user's shell would run, even if zrun's own environment has others."""
     names_launcher: bool = False

@@ -77,4 +77,5 @@ def _is_command(line: list[re.Match[str]], previous_word: str) -> bool:
         return False  # more arguments, such as `--lr 0.1` or `lr=0.1`
     if len(line) == 1 and previous_word.startswith("-") and "=" not in previous_word:
         return False  # an option's value
+    # `./prepare --all` is a command, while `./data` alone is more likely an argument.
     return bool(_PROGRAM.fullmatch(first_word)) or (first_word.startswith("./") and len(line) > 1)

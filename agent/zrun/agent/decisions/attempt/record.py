@@ -40,6 +40,7 @@ class AttemptRecord:
     folder_shared: bool = False
     """Whether checkpoint.dir was verified to be shared. Single-node attempts skip the check."""
     gpus_awaited: bool = False
+    """Whether the wait for free GPU memory has begun. `gpus_ready` says that it is over."""
     gpus_ready: bool = False
     launch_count: int = 0
     is_torchrun_running: bool = False
@@ -49,7 +50,7 @@ class AttemptRecord:
     relaunching: bool = False
     """Whether a relaunch is waiting for the processes that use an outdated port to be killed."""
     pending_launch_failure: Failure | None = None
-    """A launch that could not reach the store. It becomes a failure at `launch_failure_deadline` unless the port changes."""
+    """A launch that could not reach the store. It becomes a failure at the deadline, unless the port changes."""
     launch_failure_deadline: float = 0.0
 
     # Failures
@@ -58,7 +59,6 @@ class AttemptRecord:
     partition_reason: str = ""
     """The reason, if this node stopped the attempt because of a partition."""
     eviction_notice: str = ""
-    """The scheduler's eviction notice, if any."""
     failed_at: float | None = None
 
     # The end (stop.py, finish.py)
@@ -81,15 +81,14 @@ class AttemptRecord:
     stop_proposal: StopProposal | None = None
     """The latest request to stop or save. The ranks read it from the *control block* in their heartbeat block."""
     sequence: int = 0
-    """The number of that request, by which the ranks acknowledge it."""
+    """This node's own number for that request, by which the ranks acknowledge it."""
     saving: bool = False
     """Whether a requested save is under way."""
     common_step_answer: CommonAnswer | None = None
-    """This node's latest reply in the negotiation of a common step."""
     applied_proposal_sequence: int = 0
-    """The sequence number of the proposal that is in the control blocks."""
+    """The coordinator's number for the proposal that is in the control blocks."""
     saved_at_step: int | None = None
-    """The step, not a time, of the latest requested save."""
+    """The step of the latest requested save."""
 
     # What the ranks have reported about their resume
     resumed_step: int | None = None
@@ -219,8 +218,9 @@ class AttemptRecord:
 
     # Ranks that the script has started itself
     #
-    # Normally `workers`, `ranks` and `accountable_workers` are the same processes. But if the script calls mp.spawn, say, then
-    # `workers` has only the script, which zrun has launched. The real ranks are the *members* of the script's group.
+    # Normally `workers`, `ranks` and `accountable_workers` are the same processes. But if the script calls mp.spawn,
+    # say, then `workers` has only the script, which zrun has launched. The real ranks are the *members* of the script's
+    # group. Its *children* are the members other than the script itself.
 
     @property
     def reported_group(self) -> SpawnedGroup | None:

@@ -44,6 +44,7 @@ def restore_bytes(
             view.data.copy_(saved)
             return live
 
+    # There is no live memory to overwrite, so allocate some. That is not done for a plain buffer, such as a bytearray.
     replacement: Any
     if node["kind"] == Kind.STORAGE:
         size, device = node["shape"]
@@ -69,7 +70,10 @@ def _owns_memory(value: Any) -> bool:
 
 
 def restore_within(node: Node, live: Any, view: View | None, owner: Any, viewer: Viewer) -> Any:
-    """Return a value inside the restored memory of `owner`, as after `torch.from_numpy`. Only a storage can be made."""
+    """Return a value that lies inside the restored memory of `owner`, as a storage does after `torch.from_numpy`.
+
+    `live` is kept if it is at the saved offset. Otherwise a storage is made anew, and any other kind is MISSING.
+    """
     _, offset = node["within"]
     memory = viewer.view(owner).data
     assert memory is not None
@@ -92,9 +96,9 @@ def restore_tensor(
     is_part_of_model: bool,
 ) -> Any:
     """Return the node's tensor, as a view of its restored `storage`. `refuse` ends the attempt."""
-    # `is_attached` says that the tensor was the result of an autograd graph, as a loss is. That graph was not saved, so
-    # such a tensor is replaced even if it has the right storage. A view of the model's own tensors is kept.
+    # `is_attached` says that the tensor was the result of an autograd graph, as a loss is. That graph was not saved.
     name, dtype, size, stride, offset, is_attached = node["shape"]
+    # Keep a live tensor that has the right storage, if it views the model's own tensors or has had no graph to lose.
     if live is not MISSING and live.untyped_storage() is storage and (is_part_of_model or not is_attached):
         return live
 
@@ -106,8 +110,8 @@ def restore_tensor(
     if live is not MISSING and not live.is_inference():
         live.data = data
         return live
-    kind = find_class(*name)
-    return MISSING if kind is None else torch.Tensor._make_subclass(kind, data)  # noqa: SLF001 - calls no constructor
+    tensor_class = find_class(*name)
+    return MISSING if tensor_class is None else torch.Tensor._make_subclass(tensor_class, data)  # noqa: SLF001 - calls no constructor
 
 
 def _attach(node: Node, data: torch.Tensor, refuse: Callable[[RefusalError], NoReturn]) -> torch.Tensor:

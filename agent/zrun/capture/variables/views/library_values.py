@@ -24,27 +24,30 @@ from zrun.state.data.object_access import dict_of
 
 _LOOKED_AT_ROWS: Final = 4
 _COMPARED_MAP_BYTES: Final = 64 << 20
-"""The largest memory-mapped file that gets a checksum. A larger one is probably a dataset, even if it is writable."""
+"""The largest memory-mapped file that gets a checksum.
+
+A larger one is probably a dataset, even if it is writable. A change of its content goes unnoticed.
+"""
 
 
 def view_library_value(value: Any) -> View | None:
     """View a value of a library that needs special treatment. Return None for any other value."""
-    kind = type(value)
-    package = str(kind.__module__).partition(".")[0]
-    if package == "numpy" and issubclass(kind, sys.modules["numpy"].ndarray):
+    value_type = type(value)
+    package = str(value_type.__module__).partition(".")[0]
+    if package == "numpy" and issubclass(value_type, sys.modules["numpy"].ndarray):
         return _of_array(value)
     if package == "tqdm":
         return View(Kind.FIXED, "tqdm", members={name: dict_of(value).get(name) for name in ("n", "total", "iterable")})
     if package in {"pandas", "PIL"} and bulk.has_rows(value):
-        return View(Kind.TABLE, name_of(kind))
-    if package == "pyarrow" or kind.__module__ == "datasets.table":
-        return View(Kind.FIXED, [*name_of(kind), *_outline_of_table(value)])
+        return View(Kind.TABLE, name_of(value_type))
+    if package == "pyarrow" or value_type.__module__ == "datasets.table":
+        return View(Kind.FIXED, [*name_of(value_type), *_outline_of_table(value)])
 
     if isinstance(value, (ctypes._SimpleCData, ctypes.Array)):  # noqa: SLF001 - it has no public name
         return View(Kind.BUFFER, ctypes.sizeof(value), data=_bytes_at(ctypes.addressof(value), ctypes.sizeof(value)))
     if isinstance(value, (ctypes.CDLL, ctypes._CFuncPtr)):  # type: ignore[attr-defined]  # noqa: SLF001 - likewise
         return View(Kind.FIXED, "native code")
-    if kind in {bytearray, array.array} and len(value):
+    if value_type in {bytearray, array.array} and len(value):
         data = torch.frombuffer(value, dtype=torch.uint8)
         return View(Kind.BUFFER, data.numel(), data=data)
     return None
@@ -56,13 +59,14 @@ def _outline_of_table(value: Any) -> list[Any]:
     Arrow's tables cannot change, and may be larger than the memory. A few rows tell one from another.
     """
     if not hasattr(value, "num_rows"):
-        return []
+        return []  # another object of Arrow's, such as a schema, is compared only by its class
     last = max(0, value.num_rows - _LOOKED_AT_ROWS)
     rows = [value.slice(start, _LOOKED_AT_ROWS).to_pydict() for start in (0, last // 2, last)]
     return [value.num_rows, bulk.digest(repr(rows))]
 
 
 def _of_array(value: Any) -> View:
+    # The bytes of an array of Python objects are pointers, which would mean nothing in another process.
     if value.dtype.hasobject:
         return View(Kind.TABLE, name_of(type(value)))
 

@@ -41,6 +41,7 @@ def decorated_generator(callee: object) -> FunctionType | None:
     generator_function = getattr(callee, "__wrapped__", None)
     if not isinstance(callee, FunctionType) or not isinstance(generator_function, FunctionType):
         return None
+    # Other decorators set `__wrapped__` too, so check that the wrapper is contextlib's.
     return generator_function if callee.__code__.co_filename.endswith("contextlib.py") else None
 
 
@@ -65,7 +66,7 @@ def always_returns_false(code: CodeType) -> bool:
         if instruction.opname == "RETURN_CONST" and instruction.argval:
             return False
         if instruction.opname == "RETURN_GENERATOR":
-            return False
+            return False  # the call returns a generator or a coroutine, which counts as true
         if instruction.opname == "RETURN_VALUE":
             before = function.instructions[index - 1]
             # If a jump leads to the return, as in `return a or None`, the value need not be the preceding constant.

@@ -46,7 +46,7 @@ class Names(NamedTuple):
         if instruction.opname == "LOAD_COMMON_CONSTANT" and isinstance(name, type):
             return name
         if not isinstance(name, str):
-            return UNKNOWN
+            return UNKNOWN  # the instruction does not load a single name
         if instruction.opname in _LOCALS and (local_names := self.local_names()) and name in local_names:
             return local_names[name]
         if instruction.opname in _GLOBALS:
@@ -84,6 +84,9 @@ def find_callee(code: Sequence[dis.Instruction], last: int, names: Names) -> Any
     first = _first_of_call(code, last)
     if first is None:
         return UNKNOWN
+
+    # For `torch.autocast("cuda")`, load `torch`, follow `.autocast`, and stop at the first argument. Some versions of
+    # Python begin with PUSH_NULL, a placeholder for `self`.
     if code[first].opname == "PUSH_NULL":
         first += 1
     value = names.load(code[first])

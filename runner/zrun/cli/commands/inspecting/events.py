@@ -39,8 +39,8 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
             put(line)
 
     if target.folder is None:
-        # The run is known only to a coordinator. The default format has no line for some records, so it may need
-        # more than `tail` of them. Following needs all records of the last event, to tell which ones are new.
+        # The run is known only to a coordinator. Fetching `tail` records is enough if each gets a line, as with --json
+        # and --all. Following needs more: all records of the last event, to tell which ones are new.
         limit = min(tail, MAX_REMOTE_LINES) if tail and (as_json or internal) and not follow else MAX_REMOTE_LINES
         with target.client() as client:
             records = client.read(target.job, "events", tail=limit)["events"]
@@ -72,6 +72,7 @@ def _follow_coordinator(target: Target, known_records: list[dict[str, Any]]) -> 
 
             # The last event is read again, because decisions and remarks may have been added under its number.
             last_record = known_records[-1] if known_records else {}
+            # An event's record has its number as `n`. A decision's has the number of the event behind it as `because`.
             last_number = last_record.get("n") or last_record.get("because") or 1
             try:
                 records = client.read(target.job, "events", tail=MAX_REMOTE_LINES, after=last_number - 1)["events"]

@@ -204,6 +204,7 @@ def _measure_links(
         measurement = benchmarks.measure_local_links(
             ranks, context.python, context.workdir, planning.rank_env(context.env)
         )
+        # The planned job spans several nodes, but local ranks have measured only the links within one.
         if inputs.world and inputs.ranks_per_node and inputs.world > inputs.ranks_per_node:
             console.say("zrun: to measure links between nodes, run `zrun plan FILE --measure --coordinator URL`")
 
@@ -213,6 +214,7 @@ def _measure_links(
 
 
 def _local_ranks(inputs: Plan) -> int:
+    """Return how many ranks a local benchmark uses. A collective needs at least two."""
     return max(2, min(inputs.ranks_per_node or 2, inputs.world or 2, os.cpu_count() or 2, _MAX_LOCAL_RANKS))
 
 

@@ -74,14 +74,14 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
             console.say(f"zrun: keeping {run.job}: {obstacle}")
             old.remove(run)
 
-    others = [run for run in known if run not in old]
-    return _remove(old, others, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+    kept_runs = [run for run in known if run not in old]
+    return _remove(old, kept_runs, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
 
 
 def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFolder, str]:
     """Map each of the `old` runs that must not be deleted to the reason."""
-    others = [run for run in known if run not in old]
-    return {run: obstacle for run in old if (obstacle := find_obstacle(run, others))}
+    kept_runs = [run for run in known if run not in old]
+    return {run: obstacle for run in old if (obstacle := find_obstacle(run, kept_runs))}
 
 
 def _known_runs() -> list[RunFolder]:
@@ -118,7 +118,7 @@ def _remove(
                     command_record.withdraw(folder)
                 problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
-            errors += problems[:5]
+            errors += problems[:5]  # a few examples per run are enough to show
         console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
 
     for error_text in errors:

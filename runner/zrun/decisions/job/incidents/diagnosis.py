@@ -46,7 +46,7 @@ def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_no
     """Open an incident for a certain fault, or turn the suspicion into one. `summary` is the fallback headline."""
     incident = current_incident(context.job)
     hang_report = incident.suspected if incident is not None else None
-    # If the incident has so far been only a suspected hang, record how long zrun has waited since it opened.
+    # `suspicion` is a flag: the incident has so far been only a suspected hang. `stood_s` is how long that has lasted.
     if incident is not None and incident.suspicion:
         incident.stood_s = context.now - incident.opened_at
 
@@ -73,7 +73,7 @@ def update_verdict(context: EventContext) -> None:
     """Recompute the incident's verdict from all current evidence."""
     incident = current_incident(context.job)
     if incident is None or _is_planned_departure(incident):
-        return
+        return  # a planned departure stays a preemption, and has no root cause to find
 
     failures = _failures_to_judge(context.job, incident)
     verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
@@ -161,7 +161,8 @@ def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures:
         verdict = attribute_to_refusal(verdict)
     if job.policy >= Policy.V6 and job.spec is not None:
         rule = first_match(job.spec.restart.rules, verdict)
-        if rule is None or rule.do != "restart":  # the user may declare a status to be a fault
+        # A command's `exit 3` counts as its own choice, unless one of the user's rules asks for a restart after it.
+        if rule is None or rule.do != "restart":
             verdict = attribute_to_exit(verdict, job.spec)
         verdict = attribute_to_outage(job, verdict, has_lost_node=bool(lost_nodes))
     verdict = attribute_to_container_oom(job, verdict, lost_nodes)
@@ -203,6 +204,8 @@ def _headline(job: Job, verdict: Verdict) -> str:
         lasted_s = (incident.detected_s or 0.0) + incident.stood_s
         return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
 
+    # An error such as "connection reset by peer" is only a symptom. Until the attempt is `down` on all nodes, another
+    # node may yet report the cause. With `paths`, the cause is known: the ranks have run different code.
     is_symptom = (
         verdict.fault is FaultClass.CRASH and verdict.failure and root_cause_weight(verdict.failure) is Weight.ECHO
     )

@@ -32,9 +32,9 @@ _BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_ba
 
 @dataclass(frozen=True, slots=True)
 class QuarantineDecision:
-    """A quarantine decision: leave out the batches or samples in `data_to_quarantine` from now on, or lift that for `data_to_unquarantine`.
+    """The batches or samples to leave out from now on, or to use again.
 
-    The job restarts only if there are `data_to_quarantine`. Any other decision fails it, with `reason`.
+    The job restarts only if there is `data_to_quarantine`. Any other decision fails it, with `reason`.
     """
 
     reason: str
@@ -51,17 +51,21 @@ def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> Qua
 
         Attempt    Fails on              Result
         1          batch A in step 41    None: one strike is too few
-        2          batch A in step 41    entries=(A,)
-        3          batch B in step 41    lift=(A,): the skip has not helped
+        2          batch A in step 41    quarantine A
+        3          batch B in step 41    lift the quarantine of A: the skip has not helped
         or 3       batch C in step 90    None: step 41 has completed, so this is the first strike against C
     """
     failure = verdict.failure
     spec = job.spec
     bad_loss = failure is not None and failure.code == ErrorCode.BAD_LOSS
+
+    # Two cases end the job without a count of strikes: the user wants that for a bad loss, or the skip itself fails.
     if bad_loss and spec is not None and spec.data.on_bad_loss == "stop":
         return QuarantineDecision("data.on_bad_loss is stop", hint=_BAD_LOSS_HINT)
     if failure is not None and _fails_while_skipping(job, failure, verdict):
         return _lift_step(job, failure.step or 0, "the script also fails if the step is skipped")
+
+    # An error in the set-up, an evaluation or a save, or after the update, is not blamed on a batch.
     if failure is None or spec is None or not failed_in_step(job, attempt, failure):
         return None
 
@@ -77,9 +81,9 @@ def _decide_for_batch(
 ) -> QuarantineDecision | None:
     """Decide for a failure on a Session's batch. If that is skipped, the same step takes the next batch."""
     if failure.batch in job.quarantined:
-        return None
+        return None  # it is skipped already, so there is nothing to add
 
-    # `batch_failure_signature` gives an error's signature, such as "ValueError at data.py:10".
+    # `poison_frame` is the signature of the error that led to the latest quarantine, as in "ValueError at data.py:10".
     has_error_of_skipped_batch = job.spent.poison_frame == batch_failure_signature(job, failure)
     if has_error_of_skipped_batch and not _passed_quarantined_step(job, failure):
         reason = (
@@ -125,7 +129,7 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
 
     strikes = count_strikes(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
-    # The step just before was skipped, and this step has the same error or keeps failing, so the skip has not helped.
+    # The step just before was skipped, and this step keeps failing or has the same error, so the skip has not helped.
     if any_batch_at(step - 1) in job.quarantined and (
         is_repeated or job.spent.poison_frame == batch_failure_signature(job, failure)
     ):
@@ -180,6 +184,7 @@ def _lift_step(job: Job, step: int, cause: str) -> QuarantineDecision:
 def _resume_repeats(job: Job, skipped_step: int) -> bool:
     """Return whether an ordinary resume begins before the skipped step, and so takes it after all."""
     step_before = skipped_step - 1
+    # If step 41 was skipped, it is repeated if nothing was saved after step 40, or if there is a checkpoint of 40.
     if not has_saved_after(job, step_before) or has_checkpoint_of(job, step_before):
         return True
     # A snapshot will do too if it is written to disk when the job ends (job/persist.py).
