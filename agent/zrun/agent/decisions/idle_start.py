@@ -16,7 +16,7 @@ from zrun.wire.findings import Finding
 IDLE_S: Final = 45.0
 CODE: Final = "start-stalled"
 _HINT: Final = "zrun keeps waiting. `zrun stacks` shows the whole stack; look for a lock, a server or a prompt."
-_MAX_PLACES: Final = 3
+_MAX_SOURCE_LINES: Final = 3
 """The finding names at most this many source lines."""
 
 
@@ -50,8 +50,8 @@ class IdleStart:
     def __init__(self) -> None:
         self.findings: list[Finding] = []
         self._places: list[object] = []
-        self._since = 0.0
-        self._asked = False
+        self._idle_since = 0.0
+        self._has_asked_for_stacks = False
 
     def look(self, ranks: Sequence[StartingRank], now: float) -> list[int]:
         """Return the ranks whose stacks are wanted. `ranks` is empty unless all are watched and before their steps."""
@@ -60,23 +60,23 @@ class IdleStart:
         # Start over if all ranks wait, as for another node, or if a rank has progressed or is working.
         if not unblocked or places != self._places or any(starter.works for starter in unblocked):
             self._places = places
-            self._since = now
-            self._asked = False
+            self._idle_since = now
+            self._has_asked_for_stacks = False
             if self.findings and not self.findings[0].over:
                 self.findings = [replace(self.findings[0], over=True)]
 
-        if self._asked or now - self._since < IDLE_S:
+        if self._has_asked_for_stacks or now - self._idle_since < IDLE_S:
             return []
-        self._asked = True
+        self._has_asked_for_stacks = True
         return [starter.rank for starter in unblocked]
 
     def create_finding(self, lines: Mapping[int, str]) -> None:
         """Create the finding from the idle ranks' source lines, unless the ranks have moved since `look` asked."""
-        if not self._asked or not lines:
+        if not self._has_asked_for_stacks or not lines:
             return
 
         by_line = {line: [rank for rank in lines if lines[rank] == line] for line in lines.values()}
-        (line, ranks), *others = [*by_line.items()][:_MAX_PLACES]
+        (line, ranks), *others = [*by_line.items()][:_MAX_SOURCE_LINES]
         text = f"before the first step, {format_ranks_with(ranks, 'has', 'have')} been idle for {IDLE_S:g} s at {line}"
         text += "".join(f"; {format_ranks(ranks)} at {line}" for line, ranks in others)
         self.findings = [Finding("slow", CODE, text, hint=_HINT, evidence={"ranks": sorted(lines)})]

@@ -21,7 +21,7 @@ class DeferredLog:
     def __init__(self, log: LogFile, storage: StorageThread) -> None:
         self._log = log
         self._storage = storage
-        self._late: tuple[Future[None], list[bytes]] | None = None
+        self._pending_append: tuple[Future[None], list[bytes]] | None = None
         """The append that has not succeeded yet, and its data."""
         self.cap = log.cap
         """The limit on the log's size, in bytes."""
@@ -38,23 +38,23 @@ class DeferredLog:
     @property
     def identity(self) -> tuple[int, int]:
         """The log's inode and size. Both are 0 while an append is pending, so that a later agent does not cut it."""
-        return self._log.identity if self._late is None else (0, 0)
+        return self._log.identity if self._pending_append is None else (0, 0)
 
     def open(self) -> None:
         """Open the log, and repeat a failed append. Raises OSError if the log cannot take more output yet."""
         self._storage.call(self._log.open)
-        if self._late is not None:
-            future, parts = self._late  # done, because the calls run in order
+        if self._pending_append is not None:
+            future, parts = self._pending_append  # done, because the calls run in order
             if future.exception() is None:
-                self._late = None
+                self._pending_append = None
             else:
                 self.append(parts)
-        if self._late is not None:  # the repeated append has stalled or failed too
+        if self._pending_append is not None:  # the repeated append has stalled or failed too
             raise StorageStalledError
 
     def append(self, parts: list[bytes]) -> None:
         future = self._storage.post(lambda: self._log.append(parts))
-        self._late = None if future.done() and future.exception() is None else (future, parts)
+        self._pending_append = None if future.done() and future.exception() is None else (future, parts)
 
     def close(self) -> None:
         with contextlib.suppress(OSError):  # NFS reports a failed write here, too late to repeat it

@@ -31,7 +31,8 @@ def kill_until_gone(
         waited_s = time.monotonic() - began
         all_stuck = bool(procs) and procs <= stuck
         # `watch` is true while it has a process whose exit it has not reported yet.
-        if all_stuck or not (procs or watch) or should_give_up(map(_state, procs), waited_s):
+        all_gone = not procs and not watch
+        if all_stuck or all_gone or should_give_up(map(_state, procs), waited_s):
             watch.give_up(procs)
             return procs
 

@@ -19,7 +19,7 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
-_LOOK_EVERY_S: Final = 30.0
+_POLL_EVERY_S: Final = 30.0
 _LATENESS: Final = 1.25
 """The next save may take this many times the usual interval to come."""
 _REPORT_S: Final = 2.0
@@ -36,11 +36,11 @@ class ScriptSaves:
     """
 
     def __init__(self, rank: RankContext, tracker: Tracker, from_rank_zero: Callable[[Any], Any]) -> None:
-        self.timer = EverySeconds(_LOOK_EVERY_S, from_rank_zero)
+        self.timer = EverySeconds(_POLL_EVERY_S, from_rank_zero)
         self._rank = rank
         self._tracker = tracker
         self._from_rank_zero = from_rank_zero
-        self._seen = 0
+        self._seen_save_count = 0
         """How many saves the script had finished at the last poll, or when the stop began."""
         self._awaited_until: float | None = None
         """The Unix time until which a preemption waits for the next save."""
@@ -49,13 +49,13 @@ class ScriptSaves:
         """Return whether the script has saved since the last poll. Collective."""
         self.timer.saved()  # this only starts the timer's next interval
         count: int = self._from_rank_zero(self._tracker.finished_saves.count)
-        has_saved = count > self._seen
-        self._seen = count
+        has_saved = count > self._seen_save_count
+        self._seen_save_count = count
         return has_saved
 
     def begin_stop(self) -> None:
         """Decide whether the stop waits for the script's next save, and for how long."""
-        self._seen = self._tracker.finished_saves.count
+        self._seen_save_count = self._tracker.finished_saves.count
         self._awaited_until = self._end_of_next_save()
 
     def _end_of_next_save(self) -> float | None:
@@ -65,8 +65,12 @@ class ScriptSaves:
         request = self._rank.stop_request()
         has_sigterm = request is not None and request.signal == signal.SIGTERM
         is_preempted = has_sigterm or self._rank.has_flag(Flag.TERM_SEEN)
-        if not is_preempted or not saves.count or stops.script_handles_stop():
-            return None
+        if not is_preempted:
+            return None  # any other stop, such as `zrun stop`, does not wait
+        if not saves.count:
+            return None  # without an earlier save, the next cannot be predicted
+        if stops.script_handles_stop():
+            return None  # the script's own signal handler decides whether to save
 
         # `last_at` is on the monotonic clock. With a save every 60 s, the next is due 1.25 * 60 + 2 = 77 s after it.
         last_save_unix = time.time() + saves.last_at - time.monotonic()
@@ -79,7 +83,7 @@ class ScriptSaves:
 
     def awaited_save_has_come(self) -> bool:
         """Return whether the script has saved since the wait began. Collective."""
-        has_saved = self._tracker.finished_saves.count > self._seen
+        has_saved = self._tracker.finished_saves.count > self._seen_save_count
         return bool(self._from_rank_zero(self._awaited_until is not None and has_saved))
 
     def end_wait(self) -> None:

@@ -104,7 +104,7 @@ class ManagedLoop:
         self._stub = StubCheckpoint(trainer, patches.module)
         self._seek = BatchSeek(trainer, self.position, self.resize.resizer, Patches(patches.feature, patches.module))
         """Returns the loader to the saved batch. Its `patches` last until the first step's batches have been read."""
-        self._evaluates_first = False
+        self._is_eval_on_start_suspended = False
         """The script has set `eval_on_start`, which is turned off while a resume begins."""
 
         self._deviations = DeviationCheck(trainer, managed)
@@ -235,13 +235,13 @@ class ManagedLoop:
             self._attributes.restore(final=not self.position.batches_to_skip)
             self.managed.verify()
             # The first attempt has already made the evaluation that precedes the training.
-            self._evaluates_first = self.trainer.args.eval_on_start
+            self._is_eval_on_start_suspended = self.trainer.args.eval_on_start
             self.trainer.args.eval_on_start = False
 
     def _restore_eval_on_start(self) -> None:
-        if self._evaluates_first:
+        if self._is_eval_on_start_suspended:
             self.trainer.args.eval_on_start = True
-            self._evaluates_first = False
+            self._is_eval_on_start_suspended = False
 
     # Epochs and steps
 

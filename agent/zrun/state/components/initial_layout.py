@@ -152,8 +152,10 @@ class InitialLayout:
             buffer = model.buffers.get(name)
             if name in model.parameters:
                 continue  # the saved names also include the cast parameters
-            if full_name in skip or (buffer is not None and (is_lazy(buffer) or is_wrapper(buffer))):
+            if full_name in skip:
                 continue
+            if buffer is not None and (is_lazy(buffer) or is_wrapper(buffer)):
+                continue  # it has no data of its own to resize
 
             if source.has_tensor(full_name):
                 _resize_buffer(model, name, source, full_name)

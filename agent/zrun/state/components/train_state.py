@@ -250,7 +250,7 @@ class TrainState:
         values: dict[str, Any] = {}
         for name, stateful in self.stateful.items():
             flatten_into(name, _state_of(stateful), shards, values)
-            values[f"kind/{name}"] = _kind(stateful)
+            values[f"kind/{name}"] = _stored_class_name(stateful)
         for component, model in self._indexes.items():
             for name, module in model.extra_state_modules.items():
                 key = f"{component}/{name}._extra_state"
@@ -407,7 +407,7 @@ class TrainState:
         models = self._reindex()
         return Layout(
             models=list(self.models),
-            stateful={name: _kind(value) for name, value in self.stateful.items()},
+            stateful={name: _stored_class_name(value) for name, value in self.stateful.items()},
             tensors={
                 name: [dtype_name(dtype, name), *shape] for name, (dtype, *shape) in self.parameter_shapes().items()
             }
@@ -468,7 +468,7 @@ def _state_of(stateful: Any) -> Any:
     return state
 
 
-def _kind(value: Any) -> str:
+def _stored_class_name(value: Any) -> str:
     """Return the class name that checkpoints store. A class of zrun that was renamed keeps its first one."""
     return getattr(type(value), "zrun_stored_name", type(value).__qualname__.lstrip("_"))
 

@@ -75,11 +75,12 @@ def _is_iterated(node: ast.AST, parents: _Parents, followed: tuple[str, ...] = (
 
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.withitem(optional_vars=ast.Name(id=name)):
             # It gets a name, so every use of that name in the enclosing function must qualify.
-            while not isinstance(node, ast.FunctionDef | ast.Module):
-                node = parents[node]
+            scope = node
+            while not isinstance(scope, ast.FunctionDef | ast.Module):
+                scope = parents[scope]
             return name in followed or all(
                 _is_iterated(use, parents, (*followed, name))
-                for use in ast.walk(node)
+                for use in ast.walk(scope)
                 if isinstance(use, ast.Name) and use.id == name and isinstance(use.ctx, ast.Load)
             )
     return False

@@ -115,9 +115,9 @@ class HostBuffer:
         return self.data[start : start + like.nbytes].view(like.dtype).view(like.shape)
 
 
-def _unregister(pieces: list[torch.Tensor], device: torch.device, owner: int) -> None:
+def _unregister(pieces: list[torch.Tensor], device: torch.device, owner_pid: int) -> None:
     cuda: Any = torch.cuda
-    if pieces and os.getpid() == owner:  # a forked child must not call CUDA
+    if pieces and os.getpid() == owner_pid:  # a forked child must not call CUDA
         with cuda.device(device):
             for piece in pieces:
                 cuda.cudart().cudaHostUnregister(piece.data_ptr())

@@ -24,7 +24,7 @@ from zrun.worker.startup.script_imports import imports_zrun
 
 _BEFORE_ANY_STEP: Final = -1
 """The step number from which the seeds of the set-up are derived."""
-_STATES: Final[dict[str, Callable[[Any], object]]] = {
+_STATE_READERS: Final[dict[str, Callable[[Any], object]]] = {
     "random": lambda _: random.getstate(),
     # NumPy's state has the generator's array at index 1, and the position in that array at index 2.
     "numpy.random": lambda module: (module.get_state()[1].tobytes(), module.get_state()[2]),
@@ -94,9 +94,9 @@ class _Seeder:
 def _identify(name: str, module: Any) -> object:
     """Return a value that changes if the script seeds this generator."""
     # Only torch remembers its seed. For the others the state must do, so a mere draw looks like seeding too.
-    return module.initial_seed() if name == "torch" else _STATES[name](module)
+    return module.initial_seed() if name == "torch" else _STATE_READERS[name](module)
 
 
 def generator_states() -> dict[str, object]:
     """Return a comparable state of each generator that has been imported."""
-    return {name: state(sys.modules[name]) for name, state in _STATES.items() if name in sys.modules}
+    return {name: state(sys.modules[name]) for name, state in _STATE_READERS.items() if name in sys.modules}

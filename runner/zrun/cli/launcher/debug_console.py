@@ -40,8 +40,10 @@ class _Prompt:
             self.unshown += message.get("text", "")
             self.request = message.get("request", self.request)
             # A pending request means that the rank is in the debugger, even if it has left before.
-            if message.get("left") or self.request:
-                self.left_at = math.inf if self.request else now
+            if self.request:
+                self.left_at = math.inf
+            elif message.get("left"):
+                self.left_at = now
 
 
 class DebugConsole:

@@ -54,7 +54,7 @@ class TimeKeeper:
         self._phase_part: Part | None = None
         """EVAL or SAVE during such a phase, and otherwise None."""
         self._phase_mark = 0.0
-        self._device_wait = 0.0
+        self._device_wait_share = 0.0
         """The share of each step in which the device waits for other ranks."""
         self._step_mark = 0.0
         """The mark at the end of the previous step."""
@@ -75,11 +75,11 @@ class TimeKeeper:
 
     def set_device_wait(self, share: float) -> None:
         """From now on, charge this share of each step as waiting for other ranks. It was measured on the device."""
-        self._device_wait = share
+        self._device_wait_share = share
         self.measured_wait_flags |= SEES_WAITS
 
     def forget_device_wait(self) -> None:
-        self._device_wait = 0.0
+        self._device_wait_share = 0.0
         self.measured_wait_flags &= ~SEES_WAITS
 
     def enter_phase(self, phase: heartbeat.Phase) -> None:
@@ -107,12 +107,12 @@ class TimeKeeper:
 
         # UNKNOWN has the reads of data during which the device may still have been busy.
         reads_s = self._parts_s[Part.DATA] + self._parts_s[Part.UNKNOWN]
-        if self._device_wait:
+        if self._device_wait_share:
             # The share refers to the step including its reads, but only time that no part has yet can be charged.
             # With 8 s uncharged, 2 s of reads and a share of 0.3, RANKS gets min(8, 0.3 * 10) = 3 s.
             uncharged_s = self.mark() - self._step_mark
             step_s = uncharged_s + reads_s - self._earlier_reads_s
-            self.add(Part.RANKS, min(uncharged_s, self._device_wait * step_s))
+            self.add(Part.RANKS, min(uncharged_s, self._device_wait_share * step_s))
 
         self._step_mark = self.mark()
         self._earlier_reads_s = reads_s

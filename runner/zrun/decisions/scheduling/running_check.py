@@ -43,13 +43,11 @@ class PairTest:
         self.outcomes[node] = outcome
         self.answered_at = now
 
-    def reducing_s(self, now: float) -> float | None:
-        """Return how long both nodes have been in the all-reduce, which excludes their imports."""
-        return (
-            now - max(self.entered_all_reduce_at.values())
-            if len(self.entered_all_reduce_at) == len(self.nodes)
-            else None
-        )
+    def seconds_in_all_reduce(self, now: float) -> float | None:
+        """Return how long both nodes have been in the all-reduce, or None until both have entered it."""
+        if len(self.entered_all_reduce_at) != len(self.nodes):
+            return None
+        return now - max(self.entered_all_reduce_at.values())
 
     def set_result_if_final(self, now: float, is_present: Callable[[str], bool]) -> None:
         """Set the result once no further answer can change it. A node that has not answered gets an assumed outcome."""
@@ -106,11 +104,11 @@ class Check:
         running = [test for test in self.tests if test.result is None]
         if running and self._round == ROUNDS and self._are_nodes_cleared(results):
             # The remaining tests can only show a broken link, so wait only for those that have reached the all-reduce.
-            running = [test for test in running if test.reducing_s(now) is not None]
+            running = [test for test in running if test.seconds_in_all_reduce(now) is not None]
 
         limit_s = self._overdue_after_s()
         # Keep waiting while there is no limit yet, or while some unfinished test is still within it.
-        if running and (limit_s is None or any((test.reducing_s(now) or 0.0) < limit_s for test in running)):
+        if running and (limit_s is None or any((test.seconds_in_all_reduce(now) or 0.0) < limit_s for test in running)):
             return None
 
         if self._round < ROUNDS:
@@ -134,7 +132,9 @@ class Check:
     def _overdue_after_s(self) -> float | None:
         """Return the time after which an all-reduce is overdue; None until half of a round's pairs have passed."""
         passed = (test for test in self.tests if test.result is not None and test.result.passed)
-        durations_s = [seconds for test in passed if (seconds := test.reducing_s(test.answered_at)) is not None]
+        durations_s = [
+            seconds for test in passed if (seconds := test.seconds_in_all_reduce(test.answered_at)) is not None
+        ]
         pairs_per_round = len(self._nodes) // 2
         if self._can_replace is None or not durations_s or len(durations_s) < pairs_per_round / 2:
             return None
@@ -151,8 +151,10 @@ class Check:
         late = CheckOutcome("all-reduce", f"no result within {limit_s:.0f} s, far longer than the other pairs needed")
         worst_case = evaluate(self._nodes, [*results, *(PairResult(test.nodes, (late, late)) for test in overdue)])
 
-        undecided = any(node in worst_case.inconclusive_nodes for test in overdue for node in test.nodes)
-        if undecided or self._can_replace is None or not self._can_replace(worst_case.faulty_nodes):
-            return None
+        if any(node in worst_case.inconclusive_nodes for test in overdue for node in test.nodes):
+            return None  # even those failures would not tell which node is at fault
+        if self._can_replace is None or not self._can_replace(worst_case.faulty_nodes):
+            return None  # the job needs these nodes, so their answers are worth waiting for
+
         aside = {node: problem for node, problem in worst_case.faulty_nodes.items() if node not in certain.faulty_nodes}
         return replace(worst_case, faulty_nodes=certain.faulty_nodes, set_aside=aside)

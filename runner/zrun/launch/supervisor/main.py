@@ -89,7 +89,7 @@ class Supervisor(Supervision[Child]):
         """Return 0 when the job is final, or 1 if a program cannot be kept running."""
         self._install_signal_handlers()
         become_subreaper()  # the job's orphans become our children, so that `end` can find them
-        self._take_over()
+        self._adopt_survivors()
         return self.supervise()
 
     def log(self, text: str) -> None:
@@ -126,7 +126,7 @@ class Supervisor(Supervision[Child]):
 
     # --- actions
 
-    def _take_over(self) -> None:
+    def _adopt_survivors(self) -> None:
         """Adopt the children that a dead supervisor has left running."""
         for name, survivor in living_children(self.folder).items():
             child = self.coordinator if name == self.coordinator.name else self.agent

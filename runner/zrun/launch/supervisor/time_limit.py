@@ -46,8 +46,11 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     # in progress. With steps of 5 s and a save of 60 s, the lead is 2 * 5 + 2 * 60 + 10 = 140 s.
     lead_s = 2 * step_s + (2 * save_s + SLACK_S if save_s else grace_s)
     finishes_in_time = status["total_steps"] and (status["total_steps"] - status["step"]) * step_s + save_s <= left_s
-    # Ask again only if the first request was far too early, as when the save proved much quicker than `grace_s`.
-    if finishes_in_time or asked_left_s <= 1.5 * lead_s:
+    if finishes_in_time:
+        return math.inf
+    # An earlier request near the lead is enough. One that was far too early is repeated, as when the save has proved
+    # much quicker than `grace_s`.
+    if asked_left_s <= 1.5 * lead_s:
         return math.inf
 
     until_lead_s = left_s - lead_s

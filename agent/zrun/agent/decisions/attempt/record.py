@@ -164,8 +164,10 @@ class AttemptRecord:
     @property
     def all_ended(self) -> bool:
         """Whether all ranks have exited, including when torchrun exited before starting them all."""
-        if not self.launch_count or self.living_workers or self.relaunching or self.pending_launch_failure is not None:
+        if not self.launch_count or self.living_workers:
             return False
+        if self.relaunching or self.pending_launch_failure is not None:
+            return False  # the ranks may yet start again, with another port
         if not self.is_torchrun_running:
             return True
         return bool(self.workers) and not any(worker.alive for worker in self.workers.values())

@@ -14,7 +14,7 @@ from zrun.client.lookup import Target
 from zrun.core.errors import UnreachableError
 from zrun.formats.logs.follow import FileFollower
 
-_LONGEST = 2000
+_MAX_LINE_LENGTH = 2000
 _REMOTE_POLL_S = 0.5
 
 
@@ -91,7 +91,7 @@ def _story_formatter() -> Callable[[dict[str, Any]], str]:
 
     def format_line(record: dict[str, Any]) -> str:
         text = story.format_record(record)
-        return text and f"{record.get('ts', '')}  {console.one_line(text, _LONGEST)}"
+        return text and f"{record.get('ts', '')}  {console.one_line(text, _MAX_LINE_LENGTH)}"
 
     return format_line
 

@@ -128,10 +128,13 @@ def _explain_roll_call(incident: Incident, verdict: Verdict) -> Verdict:
 
 def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
     """If only the patience has ended a hang, name that setting, since the rank may have been pausing on purpose."""
-    stall = incident.suspected
-    # Other limits apply to a proven hang, to a collective that has timed out, and to a rank that seems to be working.
-    if verdict.fault is not FaultClass.HANG or stall is None or stall.provable or stall.timed_out or stall.busy:
+    hang_report = incident.suspected
+    if verdict.fault is not FaultClass.HANG or hang_report is None:
         return verdict
+    # Other limits apply to a proven hang, to a collective that has timed out, and to a rank that seems to be working.
+    if hang_report.provable or hang_report.timed_out or hang_report.busy:
+        return verdict
+
     reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
     return _after_main_reason(verdict, [reason])
 
@@ -189,8 +192,11 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     # A single node interrupts no other, so its losses stay unlimited. A Kubernetes pod's do not, because it may be
     # killed for a sudden need of memory at the same point of each attempt, and would then restart forever.
     is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
-    if verdict.fault is not FaultClass.NODE or (is_single_node and not is_pod) or not lost_again:
+    has_unlimited_losses = is_single_node and not is_pod
+    is_flapping = verdict.fault is FaultClass.NODE and bool(lost_again)
+    if has_unlimited_losses or not is_flapping:
         return verdict
+
     because = f"{', '.join(lost_again)} was already lost and rejoined earlier in this launch"
     return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
 

@@ -124,8 +124,10 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     is "s001840".
     """
     step = failure.step or 0
-    if not (data.quarantine_after and data.max_quarantined) or any_batch_at(step) in job.quarantined:
-        return None
+    if not (data.quarantine_after and data.max_quarantined):
+        return None  # a 0 in either field turns the quarantine off
+    if any_batch_at(step) in job.quarantined:
+        return None  # it is skipped already
 
     strikes = count_strikes(job, attempt, failure)
     is_repeated = strikes >= data.quarantine_after
