@@ -177,7 +177,7 @@ class HostMemory:
         self.held_by_zrun = ZrunMemory(sum(held.values()), file_bytes if snapshot_files.are_in_shm(files) else 0)
 
         plan = state.record.plan
-        # Siblings are other nodes of the job that run on this host, and so share its memory.
+        # Nodes of the job that run on the same host share its memory.
         nodes = 1 + len(plan.same_host_node_ranks()) if plan is not None else 1
         if 0 < self._allocation.granted_bytes < memory.limit:
             # Slurm has granted less than any cgroup enforces. `min` picks the reading with less free memory.

@@ -110,6 +110,7 @@ class FirstNodeDisk(LocalDisk):
             raise refusal()
         file = _Buffer()
         yield file
+        # A rank writes one file for each save, so this also drops any file that a failed save has left.
         self.unsent = {place.parent: (place.name, base64.b64encode(file).decode())}
 
 

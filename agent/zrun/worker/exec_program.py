@@ -35,6 +35,7 @@ def main(command: list[str]) -> None:
     # Tell the agent not to request stacks any more. It does so with a signal, which would kill the program.
     current_rank().lower_flag(Flag.DUMP_READY)
 
+    # Unlike in a shell, `train.sh` in the working directory is found without a leading `./`.
     local = Path(command[0])
     program = str(local.absolute()) if local.is_file() else shutil.which(command[0])
     if program is None:

@@ -23,6 +23,7 @@ class SignalQueue:
     def __init__(self, numbers: Iterable[int]) -> None:
         self._numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
         self._before: dict[int, Any] = {}
+        """By signal, the handler to install at the end of the block."""
         self._pending: list[int] = []
         self._woken = self._wake = -1
 
@@ -30,7 +31,8 @@ class SignalQueue:
         self._woken, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         for number in self._numbers:
             self._before[number] = signal.signal(number, self._enqueue)
-            signal.siginterrupt(number, False)  # under `zrun drill`, even mkdir and rename can be interrupted
+            # Restart the system calls that a signal interrupts. Under `zrun drill`, that can hit even mkdir and rename.
+            signal.siginterrupt(number, False)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

@@ -32,7 +32,7 @@ def check_launch(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[s
 
 
 def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[str]:
-    if plan["memory_bytes"] is None:
+    if plan["memory_bytes"] is None:  # the size of the device's memory is unknown
         return []
 
     capacity = f"{format_gb(plan['memory_bytes'])} GB per rank"
@@ -62,7 +62,7 @@ def _check_memory(plan: Mapping[str, Any], used: dict[str, Any] | None) -> list[
 def _check_interval(plan: Mapping[str, Any]) -> list[str]:
     ettr = plan["ettr"]
     checkpoint_cost = plan["checkpoint"]
-    if not ettr or not ettr["configured"]:
+    if not ettr or not ettr["configured"]:  # the plan has no estimate for the job's own interval
         return []
 
     every_s = ettr["configured"]["interval_s"]
@@ -80,6 +80,7 @@ def compare_with_plan(plan: Mapping[str, Any] | None, measured: Mapping[str, Any
     """Compare planned and measured peak bytes per rank and step time. Planned values are None without a plan."""
     row = find_row(plan, measured.get("strategy"), measured.get("shard_group")) if plan else None
     remarks = []
+    # Without a GPU, the rank has measured its whole process instead of the device's allocator.
     if measured.get("memory") == "process":
         remarks.append("measured: process memory above the Python and torch baseline, including libraries loaded later")
     if row is None:

@@ -63,7 +63,7 @@ def _show_rate(value: float) -> str:
 
 def _flops(text: str) -> float:
     match = re.fullmatch(_AMOUNT + r"([kMGTP]?)(?i:FLOPS?|FLOP/s)?", text)
-    if not match or not match[2]:
+    if not match or not match[2]:  # the prefix is required: a bare `989` would hardly mean 989 FLOP/s
         raise Wrong(f"{quoted(text)} is not a speed", "989T or 989TFLOPS: dense operations per second on one rank")
     return _positive(text, float(match[1]) * _SCALES[match[2]])
 
@@ -103,8 +103,7 @@ def _show_decimal(value: float) -> str:
     return f"{value:.12f}".rstrip("0").rstrip(".")
 
 
-# ScalarKind takes what an error says is expected, the parser, the JSON schema and the writer. `omitted_if_none` makes a type
-# optional: the value None is left out when the job is written.
+# ScalarKind takes a description for error messages, the parser, the JSON schema and the formatter.
 COUNT: Final = omitted_if_none(
     ScalarKind("a count such as 27B or 350M", count, {"type": ["string", "integer"]}, _show_count)
 )

@@ -19,18 +19,18 @@ LEAVING_S: Final = 0.3
 def drive_phase(state: NodeState) -> None:
     """Move to FAILED if a rank has failed, or to RUNNING once all have started."""
     for worker, at in unwind_deadlines(state):
-        # The rank's cleanup code may be blocked, so stop waiting for its final report. Its `in_flight_error`, the exception
-        # in flight, takes the place of that report, and makes the rank count as failed.
+        # The rank's cleanup code may be blocked, so stop waiting for its final report. The exception in flight takes
+        # the place of that report, and makes the rank count as failed.
         if state.now >= at:
             worker.error_report = worker.in_flight_error
 
-    # An exit with code 0 is a failure, marked as `worker.exited_early`, if other ranks still needed that rank. One sign of
+    # An exit with code 0 is a failure, called early or premature, if other ranks still needed that rank. One sign of
     # that is that another rank has failed since.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED):
         mark_premature_exits(state)
     if state.doing not in (Doing.SETUP, *ACTIVE_STATES):
         return
-    if state.is_observe_only:  # the job runs under `--observe`
+    if state.is_observe_only:
         _warn_of_exceptions(state)
 
     # The other sign is that the remaining ranks are still running at a deadline.
@@ -74,7 +74,6 @@ def drive_end_of_ranks(state: NodeState) -> None:
     record = state.record
     drive_lingering(state)  # ends idle processes that outlive their scripts
 
-    # `is_cleanup_done` is set once the kill and the cleanup have finished.
     if state.doing in (*ACTIVE_STATES, Doing.FAILED) and record.all_ended and not record.is_cleanup_done:
         state.kill("all ranks have ended")
     if state.doing in ACTIVE_STATES and record.all_ended and record.is_cleanup_done:

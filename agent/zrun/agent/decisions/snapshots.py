@@ -100,7 +100,7 @@ def _start_write(state: NodeState, why: str) -> None:
         record.is_writing = True
         state.pending_actions.append(PersistSnapshot(record.plan, why))
     else:
-        # The 0 is a placeholder for the request number, which `end_write` fills in.
+        # Without a shim there is no snapshot to write. `end_write` replaces the 0 with the request number.
         end_write(state, Persisted(0, error=f"the memory of {state.node} was lost"))
 
 

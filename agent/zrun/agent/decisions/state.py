@@ -83,12 +83,13 @@ class NodeState:
         """The latest incident whose collection has ended."""
 
         self.last_save_request = 0
-        """The number of the latest save request that was taken up. `last_persist_request` is the same for snapshot writes."""
+        """The number of the latest save request that was taken up."""
         self.snapshot: MemoryCopy | None = None
         """The newest snapshot that a local rank has taken in any attempt."""
         self.allocation_outlook = OutlookChanged()
         """The signs that this node may soon lose its allocation."""
         self.last_persist_request = 0
+        """The number of the latest request to write `snapshot` to disk that was taken up."""
         self.persist_result: Persisted | None = None
 
         self.term_seen = False
@@ -172,7 +173,7 @@ class NodeState:
             MIN_SETTLE_S      if no live rank still has an exception in flight
             SETTLE_S          otherwise
 
-        Nothing is settled while the check of checkpoint.dir is under way.
+        Nothing is settled while the node still checks that all nodes share checkpoint.dir, which may find the cause.
         """
         record = self.record
         awaits_dir_check = record.dir_check_requested and not record.folder_shared
@@ -186,7 +187,6 @@ class NodeState:
             return self.now >= record.failed_at + KILLED_SETTLE_S
         if self.now < record.failed_at + MIN_SETTLE_S:
             return False
-        # `current_in_flight_error` is an exception in flight, after which its rank has made no progress.
         return not any(
             worker.error_report is None and worker.current_in_flight_error() for worker in record.living_ranks
         )

@@ -74,6 +74,7 @@ class JobRunner(Job):
         """
         super().__init__(config, node, boot, log)
         self.released = False
+        """Whether the job is over for this node."""
         self.missing_mirror = ""
         self.mirrored_step = 0
         """The agent's SnapshotReplicator sets this and `missing_mirror`, for the report."""
@@ -90,6 +91,7 @@ class JobRunner(Job):
         self._polled_at = time.monotonic()
         self._urgent_fields: tuple[object, ...] = ()
         """The last seen values of the parts of the state whose change must be reported at once."""
+        # The run directory shows that an earlier agent, which may have crashed, has run this job on this node.
         if self.storage.shim_was_here:
             self.feed(e.PreviousAgentFound())
 
@@ -164,7 +166,7 @@ class JobRunner(Job):
             self._poll_attempt(attempt)
         self._poll_memory()
         due = self.machine.deadline()
-        # For a moment after a failure, the state is not `are_failures_settled`: it awaits the other ranks' errors.
+        # For a moment after a failure, the machine awaits the other ranks' errors, until a TimeUp ends that wait.
         if (due is not None and time.monotonic() >= due) or not state.are_failures_settled:
             self.feed(e.TimeUp())
 
@@ -178,8 +180,8 @@ class JobRunner(Job):
         # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
         attempt.heartbeats.activity.store_port = state.record.port
         attempt.sample(state.record.living_ranks)
-        # If the script has started a process group, that sample has covered the group's ranks, which are `reported_heartbeats` in
-        # its place. Sample the script too, so that its work at its exit is still seen.
+        # If the script has started a process group, that sample has covered only the group's ranks. Sample the script
+        # too, so that its work at its exit is still seen.
         if attempt.reported_heartbeats is not attempt.heartbeats:
             attempt.heartbeats.sample(
                 {script.rank: script.pid for script in state.record.living_workers}, time.monotonic()
@@ -194,7 +196,7 @@ class JobRunner(Job):
 
         # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
         added_ranks.follow_commands(self)
-        # Look for leaks. `memory.held_by_zrun` is the memory that zrun itself holds, which must not count as the job's.
+        # Look for leaks. zrun's own memory must not count as the job's.
         attempt.growth_monitor.poll(state.record.living_ranks, self.memory.held_by_zrun, total_steps(state))
 
     def read_events(self, rank: int) -> None:
@@ -360,7 +362,7 @@ class JobRunner(Job):
                 assert_never(action)
 
     def _on_transition(self, current: Doing, attempt: int) -> None:
-        self.storage.deletion_watch.reset_check_interval()  # check more often again whether the run directory was deleted
+        self.storage.deletion_watch.reset_check_interval()
         if current == Doing.FAILED:
             self._hardware.command.run_soon()  # the user's health command may find the cause
         if current in {Doing.IDLE, Doing.FINISHED}:
@@ -394,6 +396,7 @@ def limits_of(spec: JobSpec, *, setup: bool) -> SpecChanged:
     return SpecChanged(
         setup=setup,
         setup_s=limits.setup_s if limits.enabled and not spec.observe else None,
+        # The state machine recognizes `--observe` by this infinite timeout.
         exit_s=math.inf if spec.observe else exit_s,
         standby_bytes=spec.standby.max_memory_bytes if spec.wants_standbys else 0,
     )

@@ -102,9 +102,10 @@ class ShimLink:
         job = self._job
         record = self._job.machine.state.record
         self._launcher.cancel()
+        # Tell the state machine first, so that it does not take the coming deaths for the cause of a failure.
         if record.living_workers or record.groups:  # ranks, or process groups that the script has started itself
             job.feed(e.Signalled([worker.rank for worker in record.living_workers], time.time()))
-        if job.shim is None:
+        if job.shim is None:  # no shim will confirm the kill, so the state machine must not wait for that
             job.feed(e.CleanupFinished([]))
             return
 
@@ -156,7 +157,7 @@ class ShimLink:
                 job.feed(e.TorchrunExited(message["exit_code"], message["signal"], message["at"], in_use, lines))
             case "exited" if message["name"] == snapshot_writer.NAME:
                 self._writer.handle_exit(message)
-            case "exited":
+            case "exited":  # the only other kind of process is the setup commands'
                 self._launcher.end_setup(message)
             case "not-spawned":
                 self._not_spawned(message)

@@ -67,7 +67,7 @@ class SnapshotWriter:
         self._pid = None
 
     def handle_exit(self, exit_status: ProcessExit) -> None:
-        """Report the result, which the writer has printed as a line of JSON."""
+        """Report the result, which the writer has printed as a line of JSON. Without that line, report a failure."""
         lines = self._job.read_log_tail(self._log)
         if exit_status["exit_code"] == 0:
             for line in reversed(lines):

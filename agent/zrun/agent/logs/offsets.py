@@ -13,7 +13,7 @@ from typing import Final
 _LOG: Final = struct.Struct("<QQ")
 """Inode and size of the log at the time of the record."""
 _STREAM: Final = struct.Struct("<QQ?64s")
-"""A Position's offset, step, cutting and batch. The file holds one _LOG, and then one _STREAM for each stream."""
+"""The fields of a Position. The file holds one _LOG, and then one _STREAM for each stream."""
 STREAMS: Final = ("stdout", "stderr")
 
 
@@ -84,6 +84,7 @@ class OffsetFile:
         return True
 
     def _load(self) -> None:
+        # Without a readable and complete record, as at the rank's first start, both streams begin at offset 0.
         try:
             data = self._path.read_bytes()
         except OSError:

@@ -4,8 +4,7 @@ The shim writes these files, so no output is lost if a rank or the agent dies. D
 converted. Call `poll` frequently, and `drain` after the rank has exited.
 
 The raw output carries *markers*, which say to which step the following lines belong. LineSplitter follows them while it
-makes the JSON lines, and is `is_truncating_line` while it drops the rest of an overlong line. The *sink* is the rank's log, which
-has a size cap.
+makes the JSON lines. The *sink* is the rank's log, which has a size cap.
 """
 
 import ctypes
@@ -152,6 +151,7 @@ class Spool:
                 self._sink.append(converted.parts)
                 self._sink.newest = converted.newest
         except OSError:
+            # The next poll converts the same bytes again, so it must begin at the same step.
             self._splitter.state = splitter_state
             raise
         self._advance(consumed_bytes)

@@ -41,8 +41,8 @@ ACTIVE_STATES: Final = frozenset({Doing.SETUP, Doing.STARTING, Doing.RUNNING, Do
 class Reachability:
     """One agent's connectivity monitor.
 
-    Each `poll` pings the peers if that is due, notes the ranks' joint collectives, and asks the PartitionDetector,
-    `partition_detector`, about each job that has a lease. With `alone`, no other node can join and no port is opened.
+    Each `poll` pings the peers if that is due, notes the ranks' joint collectives, and asks the PartitionDetector about
+    each job that has a lease. With `alone`, no other node can join and no port is opened.
     """
 
     def __init__(self, log: FilteringBoundLogger, *, alone: bool = False) -> None:

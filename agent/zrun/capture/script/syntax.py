@@ -34,6 +34,7 @@ class SourceFile:
         self._scopes: dict[tuple[str, int], ast.AST] = {("<module>", 1): self.tree}
         for node in ast.walk(self.tree):
             if isinstance(node, FUNCTIONS):
+                # The `co_firstlineno` of a decorated function is the line of its first decorator.
                 first_line = min(part.lineno for part in (node, *node.decorator_list))
                 self._scopes[node.name, first_line] = node
 
@@ -70,13 +71,13 @@ class SourceFile:
         )
 
     def name_of(self, statement: ast.stmt) -> str:
-        """Name a statement as DIGEST:INDEX:COUNT, from its content and its place among the COUNT equal statements."""
+        """Name a statement as DIGEST:INDEX:COUNT. The first of two identical loops in the file is `DIGEST:0:2`."""
         content = ast.dump(statement)
         equal = [node for node in ast.walk(self.tree) if type(node) is type(statement) and ast.dump(node) == content]
         return f"{_digest(content)}:{equal.index(statement)}:{len(equal)}"
 
     def find(self, name: str) -> ast.stmt | None:
-        """Invert `name_of`. Returns None if that statement was edited."""
+        """Invert `name_of`. Return None if that statement was edited, or if a copy of it was added or removed."""
         digest, index, count = name.split(":")
         statements = (
             node for node in ast.walk(self.tree) if isinstance(node, ast.stmt) and not isinstance(node, _SCOPES)
@@ -126,6 +127,7 @@ def statements_at(scope: ast.AST, line: int) -> list[ast.stmt]:
 def loops_at(scope: ast.AST, line: int) -> list[Loop]:
     """Return the loops of one scope that have the line in their header or body, the outer ones first."""
     loops = (statement for statement in statements_at(scope, line) if isinstance(statement, (ast.For, ast.While)))
+    # A line after the body is in the loop's `else` clause, which does not repeat.
     return [loop for loop in loops if line <= last_line(loop.body[-1])]
 
 

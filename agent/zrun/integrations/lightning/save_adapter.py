@@ -27,6 +27,7 @@ class LightningSaves(StagedSaves):
             if hasattr(callback, "save_top_k") and callback.dirpath
         )
         self._trainer = trainer
+        # Follow the first ModelCheckpoint that writes files. Without one, the script gets no extra saves either.
         self._callback: Any = next(
             (callback for callback in model_checkpoints if callback.save_top_k or callback.save_last), None
         )
@@ -41,7 +42,7 @@ class LightningSaves(StagedSaves):
         return Path(callback.dirpath, f"{'last-' if is_last else ''}zrun-step={step}{callback.FILE_EXTENSION}")
 
     def save(self, step: int, *, force: bool) -> str:  # noqa: ARG002 - Lightning makes its regular saves itself
-        """An object store replaces a file at once, so one name serves all saves there."""
+        """Save to a remote folder. An object store replaces a file atomically, so one name serves all saves."""
         url = f"{self._callback.dirpath}/on_request{self._callback.FILE_EXTENSION}"
         self._save(url)
         return url

@@ -35,6 +35,7 @@ def describe(directory: object, model: Any, rates: object, requested: object, ar
     frames = [frame for frame, _ in traceback.walk_stack(None) if _USER_CODE.is_user_file(frame.f_code.co_filename)]
     site = " ".join(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" for frame in frames)
 
+    # A lazy module's parameters have no shape before its first forward pass, so they do not help to identify the call.
     lazy = torch.nn.parameter.UninitializedParameter
     shapes = [
         (name, tuple(parameter.shape))

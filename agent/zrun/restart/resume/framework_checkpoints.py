@@ -80,9 +80,9 @@ class FrameworkCheckpoints:
         """The ledger's entry for the checkpoint that the framework is to load. Besides its "path", it has:
 
         "flags"       settings such as `requires_grad`, which the checkpoint omits and zrun restores
-        "unsaved"     the names of changed buffers and per-rank values that it omits
-        "omitted"     the names of other changed objects that it omits
-        "lacks"       what else an exact resume would need
+        "unsaved"     the model's changed buffers and per-rank values that it omits, by name
+        "omitted"     changed objects outside the model that it omits, such as a second model, by name
+        "lacks"       a phrase for the user that says what else an exact resume would need
         "finished"    whether its training had run to its end
         """
         self._is_loading = False
@@ -178,7 +178,7 @@ class FrameworkCheckpoints:
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
         assert self._tracker is not None
         chosen = Proposer(self._rank, self._catalog, self._tracker.entries).select(state)
-        if state is not None and chosen.path == state.path:
+        if state is not None and chosen.path == state.path:  # zrun's own state is the best choice
             return None, chosen.reason
 
         for skipped in chosen.skipped:
@@ -291,6 +291,7 @@ class FrameworkCheckpoints:
             "flags": {key: omissions[key] for key in FLAGS if key in omissions},
             "after_stop": script_owns_exit(self._rank),  # a signal handler may save in the middle of a step
             "omitted": self._model_guard.wrap(self.list_omitted_state)() or [],
+            # These names only serve a warning, so five are enough.
             "unsaved": [*omissions.get("buffers", ()), *omissions.get("parameters", ())][:5],
         }
 

@@ -102,15 +102,17 @@ class ProgramSaver(Saver):
         if settings.save_every_auto:
             return EverySeconds(lambda: choose_interval(self._write_s, blocks=True), broadcast)
 
+        # Only an interval in steps that the user has chosen counts. The default one is meant for a Session.
         steps = settings.save_every_steps
         is_default = steps == RankSettings().save_every_steps and not settings.save_every_explicit
-        if steps is not None and not is_default:  # the default is for Session
+        if steps is not None and not is_default:
             return EverySteps(steps)
         return EverySeconds(settings.save_every_s or RISK_LIMIT_S, broadcast)
 
     def close(self, *, failed: bool) -> None:
         """Report the last save, and leave the Training's savers."""
         self.guard.wrap(self._announce)()
+        # After a failure, the newest regular save may be incomplete, so the extra ones must stay.
         if not failed:
             self.guard.wrap(self._delete_superseded_extras)()
         self._training.announces_saves = False
@@ -146,6 +148,7 @@ class ProgramSaver(Saver):
         # Restart the timer now, so that a save that is skipped or fails is not tried again in every step.
         self.timer.saved()
         has_regular_save = self._consensus.on_any_rank(self._regular_path_of_step)
+        # Nobody waits for a timed save or a retry's. Skip it if the program has just saved, or room is short.
         if not is_requested:
             if has_regular_save:
                 return SaveStatus.NOT_SAVED
@@ -188,6 +191,7 @@ class ProgramSaver(Saver):
         self._extras.user_requests.close()  # so that no later extra save is taken for the user's
         path = self._regular_path_of_step
         problem = problem_of(self._adapter.wait)
+        # Another rank has reported this save. Rank 0 must have its path too, or the save counts as failed.
         if not problem and not path and self._rank.rank == 0:
             problem = NOT_SAVED
         return ExtraSaveOutcome(str(path or ""), problem)
@@ -205,7 +209,7 @@ class ProgramSaver(Saver):
         newest = Path(self._newest_path)
         with contextlib.suppress(OSError):
             size = sum(path.stat().st_size for path in (newest, *newest.rglob("*"))) if self._newest_path else 0
-            if 0 <= free_bytes(newest) < _FREE_COPIES * size:
+            if 0 <= free_bytes(newest) < _FREE_COPIES * size:  # -1 means that the free space is unknown
                 self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
                 return False
         return True

@@ -68,6 +68,7 @@ class ScratchFolders:
             self._rank.say(
                 f"removed {path}: it was saved at zrun's request, and an interruption left only a part of it"
             )
+        # One rank of each node deletes the hidden folder, which may be on a node-local disk.
         if leads_node():
             shutil.rmtree(scratch, ignore_errors=True)
 

@@ -60,8 +60,9 @@ class AttributeSaver:
     ) -> AttributeSurvey:
         """Fingerprint the values that are new since the last call. Choose those to save even without a change.
 
-        `by_hook` says that start hooks have set them. `built_by_restore` has the paths of the objects that a resume has
-        rebuilt from their records. They exist already, but remain late: the next restart will lack them again.
+        `by_hook` says that start hooks have set them. An object is *late* if it was created after those hooks, like an
+        EMA that begins at step 100. `built_by_restore` has the paths of the late objects that a resume has rebuilt from
+        their records. They exist already, but remain late: the next restart will lack them again.
         """
         survey = AttributeSurvey(self._finder, is_late=lambda path, _: path in built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
@@ -107,7 +108,7 @@ class AttributeSaver:
         return entry.path in self._framework_load.paths or self._framework_load.is_derived(entry, fingerprint)
 
     def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
-        """Return whether the value can be serialized, and deal with one that cannot. Nothing is stored."""
+        """Return whether the value can be serialized. If not, as for an open file, note what a resume would miss."""
         try:
             self._serializer.serialize(survey, entry, is_late=self.is_created_after_setup(entry.path, entry.value))
         except CheckpointError as error:

@@ -115,7 +115,7 @@ class PartitionedOptimizerState(OptimizerState):
         if partition is None:
             super()._save_entry(parameter, state, shards, values)
             return
-        if not state or not parameter.numel():
+        if not state or not parameter.numel():  # the optimizer has not stepped yet, or this rank's slice is empty
             return
 
         if self._save_if_unsplittable(partition, parameter, state, shards, values):
@@ -232,7 +232,8 @@ class PartitionedOptimizerState(OptimizerState):
             return False
 
         values |= {key: encoded, f"layout/{key}": self._layout(partition)}
-        values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)  # only a placeholder for each
+        # Mark each parameter's own entry, so that a load into another layout raises instead of finding no state.
+        values |= dict.fromkeys(map(self._key, partition.segments), PARTITION_BOUND)
         shards += [Shard.from_whole_tensor(name, tensor.detach()) for name, tensor in tensors.items()]
         return True
 

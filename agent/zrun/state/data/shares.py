@@ -23,7 +23,7 @@ class Share:
     skipped: list[BatchId] = field(default_factory=list)
     """The quarantined batches just before this one."""
     indices: Any = None
-    """This rank's samples, unless the data is a stream."""
+    """The dataset indices of this rank's samples, unless the data is a stream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,13 @@ def share_of(size: int, rank: int, world_size: int) -> tuple[int, int]:
 
 
 def split_global_batch(size: int, rank: int, world_size: int, micro_batch: int | None) -> Cut:
-    """One rank's share of a batch of `size`, in micro-batches of at most `micro_batch` samples (None: just one)."""
+    """One rank's share of a batch of `size`, in micro-batches of at most `micro_batch` samples (None: just one).
+
+    With 5 samples, 2 ranks and micro-batches of 2:
+
+        rank 0    ranges (0, 2) and (2, 3)    weights 0.8 and 0.4
+        rank 1    ranges (3, 5) and (5, 5)    weights 0.8 and 0.0
+    """
     start, stop = share_of(size, rank, world_size)
     # `-(-a // b)` rounds up. The largest share sets the number of micro-batches for all ranks.
     largest = -(-size // world_size)

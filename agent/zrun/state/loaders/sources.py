@@ -7,7 +7,7 @@
                 state_dict() and random generators. The *origin* is the mark before the first batch.
     Track       the record of one pass over the loader. It counts batches, says when a mark is due, and keeps the marks.
     seek        starting a pass at a mark, with `open`. If it does not lead to the right batches, it is undone.
-    obstacle    the reason why no marks can be taken, or ""
+    obstacle    the reason why no marks can be taken, such as a stream without a state_dict(), or ""
 """
 
 from collections.abc import Callable, Iterator
@@ -44,7 +44,7 @@ class Source:
         pass
 
     def after_read(self, track: Track, iterator: Any, digest: int | None) -> None:
-        """Call before the track counts the batch."""
+        """Note a batch with this `digest` of its content. Call it before the track counts the batch."""
 
     def take_origin(self, track: Track) -> None:
         """Take the mark of a pass that has not yielded a batch yet."""

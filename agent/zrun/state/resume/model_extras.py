@@ -40,6 +40,7 @@ class ModelExtras:
         digests = chosen.seal.facts.get("rank_files", []) if chosen.seal is not None else []
         # After a resume on more ranks, the added ones share the files of the earlier ones.
         saving_rank = self._rank % len(digests) if digests else 0
+        # Nothing is restored on a fresh start, or if the saving rank had no changes and so wrote no file.
         if chosen.path is None or not digests or digests[saving_rank] is None:
             with self._guard:
                 self._models = models()
@@ -48,13 +49,12 @@ class ModelExtras:
         # There is state to restore, so the guard must not turn an error into a warning.
         self._models = models()
         try:
-            # `read_or_fail_attempt` retries a failed read once, and then raises UnreadableError, which ends the attempt.
             saved = reads.read_or_fail_attempt(
                 chosen.path, functools.partial(rank_files.read, chosen.path, saving_rank, digests[saving_rank])
             )
-        except UnreadableError:
+        except UnreadableError:  # the storage has failed twice, which ends the attempt
             raise
-        except (OSError, CheckpointError) as error:
+        except (OSError, CheckpointError) as error:  # the file is missing or damaged
             message = f"the module flags and non-persistent buffers of {chosen.path} cannot be restored: {error}"
             self._context.report_risk(
                 NOT_RESTORED, message, "Copy the hidden .zrun-rank files along with a checkpoint."

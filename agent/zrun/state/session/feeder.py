@@ -50,7 +50,10 @@ class Feeder:
         self.skipped: list[str] = []
         """The ids of the quarantined batches that have been passed."""
         self.added_steps = 0
-        """After `seek`: how far changes of the global batch have moved the last step."""
+        """After `seek`: how far changes of the global batch have moved the last step.
+
+        If the batch is halved with 100 steps left, the same samples take 100 steps more.
+        """
         self.read_ahead_s = 0.0
         """How long `has_next` took. It counts towards the next step."""
 
@@ -81,7 +84,7 @@ class Feeder:
 
     def cursor_later(self) -> Callable[[], DataCursor]:
         """Return a function that builds the cursor of the current position on demand, even after further reads."""
-        return DataCursor
+        return DataCursor  # calling the class builds the cursor of the beginning
 
     def completed_epochs(self) -> int:
         """The number of epochs that all ranks have completed. Collective."""

@@ -73,6 +73,7 @@ def describe_remedy(missing: int) -> str:
 
 
 def is_wanted_back(use: RankMemory) -> bool:
+    """Whether the agent asks the ranks to free this memory, because the training needs the room."""
     return bool(_heartbeats) and _heartbeats[0].must_release_memory(use)
 
 
@@ -94,7 +95,7 @@ def report_state(sizes: StateSizes, node_ranks: Collection[int]) -> None:
     node_memory = read_memory().limit
     _save_reserve_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))
     _gathered_bytes = 0
-    if _saves_shards is False:
+    if _saves_shards is False:  # only a framework that gathers its state can be switched to sharded saves
         _gathered_bytes = _save_reserve_bytes - reserve_bytes(sizes, node_ranks, node_memory, saves_shards=True)
     if _heartbeats:
         _heartbeats[0].put_state_bytes(_save_reserve_bytes)

@@ -49,7 +49,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
         return _encode_all(value, where, tensors)
     if isinstance(value, dict):
         return _encode_mapping(value, where, tensors)
-    if isinstance(value, torch.Tensor):
+    if isinstance(value, torch.Tensor):  # what the fast path above has left, such as a Parameter
         if tensors is None:
             raise CheckpointError(f"{where} is a tensor, which cannot be saved in this place")
         if torch.nn.parameter.is_lazy(value):
@@ -77,6 +77,7 @@ def _encode_mapping(value: dict[Any, Any], where: str, tensors: dict[str, torch.
     tag = _MAPPINGS.get(kind)
     if tag is None and kind is not collections.defaultdict:
         raise CheckpointError(f"{where} is a {kind.__module__}.{kind.__qualname__}; only plain dicts can be saved")
+    # A plain dict with only string keys stays a JSON object. Others become pairs: {1: "a"} is {"~dict": [[1, "a"]]}.
     if tag == "dict" and {*map(type, value)} <= {str} and not _looks_tagged(value):
         return {key: encode(item, f"{where}/{key}", tensors) for key, item in value.items()}
 
@@ -118,6 +119,7 @@ def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | Non
     if isinstance(value, torch.Size):
         return {"~size": list(value)}
     if isinstance(value, (set, frozenset)):
+        # A set has no stable order by which to name tensors, so they are refused.
         items = _encode_all(value, where, None)
         return {"~set" if isinstance(value, set) else "~frozenset": sorted(items, key=repr)}
     if type(value) is collections.deque:
@@ -136,6 +138,7 @@ def _encode_other(value: Any, where: str, tensors: dict[str, torch.Tensor] | Non
     if is_array(value) and value.ndim and value.dtype.isnative and value.itemsize <= 8 and tensors is not None:
         shareable = value.flags.c_contiguous and value.flags.writeable
         return {"~array": encode(torch.from_numpy(value if shareable else value.copy()), where, tensors)}
+    # A NumPy scalar, such as `np.int64(3)`, comes back as the Python value.
     if type(value).__module__ == "numpy" and hasattr(value, "item") and getattr(value, "ndim", 1) == 0:
         item = value.item()  # stays a NumPy scalar if Python has no equivalent (longdouble)
         return None if type(item) is type(value) else encode(item, where, tensors)

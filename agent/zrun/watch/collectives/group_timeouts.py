@@ -51,7 +51,7 @@ class GroupTimeouts:
         patches.observe("_new_process_group_helper", self._record, self._guard)
 
     def adopt(self, earlier: "GroupTimeouts") -> None:
-        """Take over what an earlier context of this process knows of its groups."""
+        """Take over the known groups when a process that the script has started gets a new RankContext."""
         # This copies every attribute but the guard.
         vars(self).update(vars(earlier), _guard=self._guard)
 

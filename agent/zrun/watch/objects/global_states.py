@@ -19,6 +19,7 @@ def numpy_random() -> Any:
 
 def device_generators() -> tuple[torch.Generator, ...]:
     """The default generators of the accelerator, if the script has initialized one."""
+    # The third name is that of an out-of-tree backend, such as "npu".
     for kind in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()):  # noqa: SLF001 - no public name
         module: Any = vars(torch).get(kind)
         if hasattr(module, "default_generators") and hasattr(module, "is_initialized") and module.is_initialized():

@@ -41,9 +41,11 @@ class LossScaling:
         for scaled, loss in self.scaled_losses:
             if scaled() is root:
                 return {BACKWARD_LOSS: loss}
+        # No scaler has returned `root` itself. It may still be scaled, as in `(scaler.scale(loss) / 4).backward()`.
         return {SCALED_LOSS if self.is_in_use() else BACKWARD_LOSS: root}
 
     def is_in_use(self) -> bool:
+        # The first test saves building a list in each step of a script without a scaler.
         return bool(self.scalers) and bool(self.used_scalers())
 
     def used_scalers(self) -> list[Any]:
@@ -53,6 +55,6 @@ class LossScaling:
 
 def is_loss(value: object) -> bool:
     """Whether it is a floating-point scalar that can be read without a wait or a collective."""
-    if type(value) is torch.Tensor and value.is_cpu:
+    if type(value) is torch.Tensor and value.is_cpu:  # a fast path: a plain CPU tensor is always readable
         return value.numel() == 1 and value.is_floating_point()
     return isinstance(value, torch.Tensor) and value.is_floating_point() and is_readable(value)

@@ -48,6 +48,8 @@ class _Graphs:
         calls: _Calls = []
         with self._guard:
             calls = self._calls.get(graph, [])
+        # A replay cannot be paused for a listener. So of [BEFORE, AFTER, BEFORE, AFTER], from two optimizers, the first
+        # is sent before the replay and the other three after it.
         before = list(takewhile(lambda call: call[0] == BEFORE_STEP, calls))
         _notify(before)
         result = original(graph, *args, **kwargs)

@@ -21,6 +21,7 @@ from zrun.worker.startup import launcher_variables
 
 _USE_AGENT_STORE: Final = "TORCHELASTIC_USE_AGENT_STORE"
 _PARAMETERS: Final = ("hostname", "port", "rank")
+"""The leading parameters of torch's `_create_c10d_store`."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -86,7 +86,6 @@ def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
         "node": node_entry.node,
         "state": state,
         "reason": reason,
-        # `jobs_by_node` maps each node to the jobs that may use it.
         "jobs": sorted(job for job in cluster.jobs_by_node.get(node_entry.node, ()) if job in cluster.unfinished_jobs),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),

@@ -1,7 +1,7 @@
 """Sends orders, job configs and acknowledgements to connected agents.
 
-An order is the state that a node should reach, and an acknowledgement renews its lease. Both quote the `report_serial` of the
-node's latest report, so neither is sent while that is 0, before the first report.
+An order is the state that a node should reach, and an acknowledgement renews its lease. Both quote the serial number of
+the node's latest report, so neither is sent while that is 0, before the first report.
 
 Secrets are never stored on disk. A restarted coordinator therefore lacks them until an agent has sent them back.
 """
@@ -21,7 +21,7 @@ class Dispatcher:
 
     A connection is a `Link`, which has three sets of job ids:
 
-        configured           the job's config has been sent on this connection
+        configured_jobs      the job's config has been sent on this connection
         secrets_held         the agent had the job's secrets in memory when it connected
         requested_secrets    the coordinator has asked the agent to send those secrets back
     """
@@ -49,6 +49,7 @@ class Dispatcher:
         if any(self._secrets_awaited(job, link) for job in jobs):
             return  # the order is sent when the secrets arrive
 
+        # A node has one lease for all its jobs, so the shortest applies.
         lease = min((job.spec.restart.lease_s for job in jobs), default=Restart().lease_s)
         configs = [self._state.environments.build_job_config(job) for job in jobs if job.id not in link.configured_jobs]
         # If no agent is about to supply a job's missing secrets, its config goes out without them.

@@ -51,7 +51,10 @@ def schema_hash() -> str:
 
 
 def encode_state(saved_state: SavedState) -> bytes:
-    """Serialize the state without the peers in each node's last order, which repeat the attempt's assignments."""
+    """Serialize the state without the list of peers in each node's last order.
+
+    With 1,000 nodes, that would be 1,000 copies of one list. `decode_state` takes it from the attempt instead.
+    """
     job = saved_state.job
     nodes = {name: replace(node, order=node.order and node.order.with_peers([])) for name, node in job.nodes.items()}
     return _encoder.encode(replace(saved_state, job=replace(job, nodes=nodes)))

@@ -54,7 +54,7 @@ class Hook:
     required: bool = True
     """The feature would be wrong without it, and not just incomplete."""
     versions: str = ""
-    """Set if only these versions of the library are sure to have the target."""
+    """The library's versions that are sure to have the target, such as ">=2.13". Empty if all have it."""
 
 
 @dataclass(frozen=True, slots=True)

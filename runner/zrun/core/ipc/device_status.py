@@ -37,7 +37,7 @@ class DeviceStatus(NamedTuple):
     moved_at: float
     """When the device last reached a collective while the host stood still; 0.0 if it has not."""
     pending_since: float
-    """Since when the same event has been pending."""
+    """Since when the device has been working towards the same marker."""
     positions: list[DevicePosition]
 
     @property
@@ -45,18 +45,19 @@ class DeviceStatus(NamedTuple):
         return any(position.pending for position in self.positions)
 
     def is_stalled(self, beat_at: float) -> bool:
-        """Whether the same event has been pending for so long that the device seems stuck.
+        """Whether the same marker has been pending for so long that the device seems stuck.
 
         The wait is measured up to `beat_at`, when the rank's interpreter last ran. So it keeps growing even if the
         thread that polls is blocked in the driver.
 
         A device that keeps advancing without collectives may just have a deep queue, as in batch inference. The longer
-        it has done so, the longer an event must be pending: after 20 s of such advances, it takes 20 s and not 0.7 s.
+        it has done so, the longer a marker must be pending: after 20 s of such advances, it takes 20 s and not 0.7 s.
         """
         advanced_s = self.pending_since - max(self.host_moved_at, self.moved_at)
         return beat_at - self.pending_since >= min(max(_STALLED_S, advanced_s), _LONGEST_QUEUE_S)
 
     def pack(self) -> bytes:
+        # The block has a fixed size. For any further groups, the agent does not learn the device's position.
         positions = self.positions[-MAX_GROUPS:]
         header = _HEADER.pack(self.host_moved_at, self.moved_at, self.pending_since, len(positions))
         return header + b"".join(POSITION.pack(*position) for position in positions)

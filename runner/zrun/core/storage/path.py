@@ -42,6 +42,7 @@ class ObjectPath:
 
     @property
     def parent(self) -> "ObjectPath":
+        # A bucket is its own parent, as `/` is for a Path.
         return ObjectPath(self.scheme, self.key.rpartition("/")[0] or self.key)
 
     @property

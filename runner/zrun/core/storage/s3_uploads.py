@@ -79,6 +79,7 @@ def list_uploads(call: Callable[..., Any], prefix: str) -> list[tuple[str, str]]
         next_markers = {
             name: page[f"Next{name}"] for name in ("KeyMarker", "UploadIdMarker") if page.get(f"Next{name}")
         }
+        # Stop at the last page. Also stop if the store gives no new markers, because the same page would repeat.
         if not page.get("IsTruncated") or not next_markers or next_markers == markers:
             return uploads
         markers = next_markers

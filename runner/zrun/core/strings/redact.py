@@ -51,6 +51,7 @@ def _forms(value: str) -> Iterator[str]:
     for offset in range(3):  # each base64 alignment within a longer string, as in user:password
         text = base64.b64encode(b"\0" * offset + raw).decode()
         # A base64 character encodes 6 bits. Keep only those characters whose bits all belong to the secret.
+        # With offset 1, a secret of 6 bytes has the bits 8 to 55, which fill the characters 2 to 8.
         begin = -(-8 * offset // 6)
         end = 8 * (offset + len(raw)) // 6
         yield from (text[begin:end], text[begin:end].translate(_URL_SAFE))
@@ -76,8 +77,8 @@ def _lower_escapes(text: str) -> str:
 class Redactor:
     """Replaces secrets with MASK.
 
-    `add_secrets` computes all spellings of each secret. They are replaced longest first, so that a secret which contains
-    another one is hidden as a whole.
+    `add_secrets` computes all spellings, or *forms*, of each secret. They are replaced longest first, so that a secret
+    which contains another one is hidden as a whole.
     """
 
     def __init__(self, values: Iterable[str] = ()) -> None:

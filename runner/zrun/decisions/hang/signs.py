@@ -42,6 +42,7 @@ def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
     uninterruptible = [observed for observed in diagnosis.culprits if observed.row.state == "D"]
     gil_blocked = [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags]
     for stuck in (uninterruptible, gil_blocked):
+        # A state that all suspects share singles out none of them.
         if stuck and len(stuck) < len(diagnosis.culprits):
             return Diagnosis.with_others_waiting(diagnosis.culprits, "behind", stuck)
     return diagnosis
@@ -51,6 +52,7 @@ def find_second_signs(diagnosis: Diagnosis, limit: Limit) -> list[str]:
     """Describe the evidence that corroborates the lack of progress."""
     signs = list(diagnosis.because)
     min_wait_s = min(1.0, limit.seconds / 2)
+    # Waiting peers are a sign if the diagnosis gives no reason itself, and if they have not only just arrived.
     if (
         diagnosis.waiting_ranks
         and not signs

@@ -51,7 +51,8 @@ NO_GAP: Final = Gap()
 def gap_line(beside: dict[str, Any], at: int, resumes: int) -> tuple[bytes, Gap]:
     """Return the marker line and the Gap that replace the logical range [at, resumes).
 
-    The marker copies its fields from `beside`, the first line after the gap.
+    The marker copies its time, rank and so on from `beside`, the first line after the gap. It leaves out that line's
+    "fields", which belong to its message.
     """
     fields = {key: value for key, value in beside.items() if key != "fields"}
     fields["level"] = "warning"
@@ -83,7 +84,7 @@ def find_gap(handle: int, size: int) -> Gap:
         digits = block[digits_start:digits_end]
         if block.startswith(_END, digits_end) and digits.strip().isdigit():
             return _gap_ending(handle, at + digits_end + len(_END), int(digits))
-        at += key_start + 1
+        at += key_start + 1  # no marker's number follows this key, so search on behind it
     return Gap()
 
 

@@ -38,7 +38,8 @@ def choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> R
 
 def _continue_unasked(request: LaunchRequest, run: PastRun, match: Match) -> RunChoice:
     """Continue a run of the very same command, provided that it is unfinished and its files are as they were."""
-    # If the ranks have refused to continue the run, it is FAILED too. `_start_over` below then gives their reason.
+    # A run that has ended for good is continued only on request. One that has failed because its ranks refused to
+    # resume it goes on to `_start_over` below, which gives their reason.
     if run.state in ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
         message = f"starting over; --resume={run.job} would continue that {run.state} run"

@@ -59,6 +59,7 @@ class RunLine(Kind):
 
     def show(self, value: Any) -> Any:
         line = shlex.join(value)
+        # Use a list if one line would not read back as the same words, as when an argument contains a line break.
         return line if line.isprintable() and split(line) == value else list(value)
 
     def schema(self) -> dict[str, Any]:
@@ -115,7 +116,7 @@ def read_words(node: Node, variables: Variables | None = None) -> list[str]:
         case SequenceNode(items=[_, *_]):
             return [validate_text(check_length(_word(item))) for item in node.items]
         case Scalar(empty=False):
-            # YAML may have folded the command's lines into one, so `restore_line_breaks` also needs the file's own text.
+            # YAML may have folded the command's lines into one. The file's own text shows where they ended.
             source = node.span.source.text[node.span.start : node.span.end]
             return split(restore_line_breaks(validate_text(node.text), source), variables)
         case _:
@@ -157,7 +158,10 @@ def validate_command(words: list[str]) -> list[str]:
 
 
 def _suggest_command(words: list[str]) -> str:
-    """Suggest a `run` value without another launcher, and say where the launcher's options go."""
+    """Suggest a `run` value without another launcher, and say where the launcher's options go.
+
+    `mpirun -np 4 python train.py` gives `run: train.py  # and give -np 4 as nodes, ...`.
+    """
     for index, word in enumerate(words[1:], start=1):
         starts_module = (
             word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _LAUNCHER_MODULES

@@ -66,6 +66,7 @@ def premature_at(ended: WorkerRecord, alive: list[WorkerRecord], exit_s: float) 
     if Flag.FINISHED not in ended.flags:
         return ended.ended_at + WINDOW_S  # os._exit(0), or a signal handler that exits 0: the script did not finish
 
+    # The script has finished, and no wait is seen. The others get the long time unless they have begun further steps.
     return ended.ended_at + (WINDOW_S if _others_train_on(ended, alive) else exit_s)
 
 
@@ -104,7 +105,8 @@ def was_needed(ended: WorkerRecord, workers: list[WorkerRecord], failures: list[
 
     has_announced_exit = ended.script_finished_unix is not None
     earliest_unix = exited_unix if has_announced_exit else exited_unix - SLACK_S
-    # Rank -1 stands for the node itself. An ECHO is an error that only reports a lost peer.
+    # Look for a failure of another rank (-1 is the node itself), other than zrun's kill, another early exit or a hang.
+    # It must follow the exit, either promptly or as an ECHO, an error that only reports a lost peer.
     return any(
         failure.rank not in (-1, ended.rank)
         and failure.kind not in {FailureKind.ENDED_BY_US, FailureKind.EARLY, FailureKind.HUNG}

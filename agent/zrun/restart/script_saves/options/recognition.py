@@ -23,11 +23,12 @@ KEYWORDS: Final = ("auto", "latest", "last")
 def find_option(parser: argparse.ArgumentParser, namespace: Any, command_line: Sequence[str]) -> argparse.Action | None:
     """Return the parser's only resume option, if the user has left it unset or given it a starting point."""
     options = resume_options(parser)
-    if len(options) != 1:
+    if len(options) != 1:  # with several, zrun cannot know which one to fill in
         return None
     action = options[0]
 
     is_mentioned = _is_mentioned(action, parser, command_line)
+    # Filling in one of several mutually exclusive options, as in `--resume | --pretrained`, could contradict another.
     groups = parser._mutually_exclusive_groups  # noqa: SLF001 - no public list
     is_exclusive = any(action in group._group_actions for group in groups)  # noqa: SLF001 - as above
     is_free = is_unset(action, namespace) and not is_mentioned and not is_exclusive
@@ -43,6 +44,7 @@ def resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
         and (action.nargs != 0 or action.const is not False)  # no `store_false` flag
         and not _OTHER_MEANING.search(help_of(action))
     ]
+    # Examples of the three kinds are `--resume`, `--continue-from` and `--ckpt`.
     usual = [option for option in options if resume_names.USUAL.fullmatch(name_of(option))]
     rarer = [option for option in options if resume_names.RARER.fullmatch(name_of(option))]
     vague = [option for option in options if resume_names.VAGUE.fullmatch(name_of(option))]

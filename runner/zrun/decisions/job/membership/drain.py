@@ -20,7 +20,7 @@ from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
     """Record the slow nodes. If a replacement is slow too, its ranks have more work and the old node was fine."""
     job = context.job
-    if job.latest_attempt is None or event.attempt != job.attempt:
+    if job.latest_attempt is None or event.attempt != job.attempt:  # the news is of an attempt that has ended
         return
     job.latest_attempt.slow = dict(event.nodes)
     for assignment in filter(None, map(job.latest_attempt.assignment_of, event.nodes)):

@@ -106,6 +106,7 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
     current = job.latest_attempt
     in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
     devices_by_node: dict[str, Devices] = {}
+    # The job keeps its nodes while it runs or writes a snapshot to disk, and afterwards until its workers are gone.
     if current is not None and not job.has_ended and (in_use or not current.down):
         devices_by_node = {assignment.node: assignment.devices for assignment in current.assignments}
 
@@ -119,6 +120,7 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
 
 def unhealthy_members(job: Job) -> dict[str, str]:
     """Return the hardware problems that the nodes of the latest attempt report."""
+    # This runs at every event, so a healthy job skips the search.
     nodes = job.nodes.values() if job.unhealthy else ()
     return {node.name: node.hardware_problem for node in nodes if node.hardware_problem and is_member(job, node.name)}
 

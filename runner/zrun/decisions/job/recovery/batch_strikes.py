@@ -15,13 +15,14 @@ from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 
 
 def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
-    """Return whether an error occurred in a step before its optimizer update, not in eval, save or setup."""
+    """Return whether the batch may be to blame: the error came in a step that zrun can skip, before its update."""
     if not failure.step or not _can_be_skipped(failure):
         return False
     if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
         return False
 
-    # If the step is already complete, the error came after its update.
+    # If the step is already complete, the error came after its update. Prefer the failed node's own count, if it has
+    # reported one in this attempt.
     node = job.nodes.get(failure.node)
     completed_step = node.step if node is not None and node.attempt == attempt.number else attempt.completed
     return completed_step < failure.step
@@ -90,7 +91,7 @@ def batch_failure_signature(job: Job, failure: Failure) -> str:
 #
 # A GPU runs behind its host, so its error may come from an earlier step than the one that raises it:
 #
-#     attempt 1   raises in step 42, with a `device_error_steps` of 40 to 42   no batch is known, so there is no strike
+#     attempt 1   raises in step 42, for an error of steps 40 to 42    no batch is known, so there is no strike
 #     attempt 2   waits for the GPU in steps 40 to 42, raises in 41    the error is *located*
 #
 # Both attempts then count as strikes against the batch of step 41.
