@@ -32,7 +32,7 @@ READ_S: Final = 0.25
 """How often `poll` checks whether the limits need an update."""
 _UPDATE_S: Final = 1.0
 """While the ranks run, the uses are measured and the limits decided this often."""
-_MOVED_BYTES: Final = 64 << 20
+_SIGNIFICANT_CHANGE_BYTES: Final = 64 << 20
 """A change of the free memory by this much brings that update forward."""
 _RECENT_S: Final = 10.0
 """An OOM kill is seen seconds late, when zrun may have given up what it held."""
@@ -62,7 +62,7 @@ class HostMemory:
         self._limits = Limits()
         self._held = dict.fromkeys(Use, 0)
         """The bytes that each use held at the last update."""
-        self._recent = deque([self._held], int(_RECENT_S / READ_S))
+        self._held_history = deque([self._held], int(_RECENT_S / READ_S))
         """The values of `_held` in the last _RECENT_S, for the report of an OOM kill."""
 
         self._announced_reasons: dict[Use, str] = {}
@@ -73,7 +73,7 @@ class HostMemory:
         """The ranks that the script has started. Their snapshots count as this node's own between attempts too."""
 
         self._allocation = AllocationMeter()
-        self._read_at = self._updated_at = float("-inf")
+        self._checked_at = self._updated_at = float("-inf")
         self._free_bytes = 0
         """The node's free bytes at the last update."""
         self._freeing: asyncio.Task[None] | None = None
@@ -91,12 +91,12 @@ class HostMemory:
 
     def held_lately(self) -> dict[str, int]:
         """The bytes of each use when zrun held the most in the last seconds."""
-        return {use.value: size for use, size in max(self._recent, key=lambda held: sum(held.values())).items()}
+        return {use.value: size for use, size in max(self._held_history, key=lambda held: sum(held.values())).items()}
 
     def expect_launch(self, *, after_oom: bool) -> None:
         """Make the next `poll` take a new reading."""
         self._budget.after_oom = after_oom
-        self._read_at = float("-inf")
+        self._checked_at = float("-inf")
         self._updated_at = float("-inf")
 
     def poll(
@@ -112,11 +112,11 @@ class HostMemory:
             self._own_ranks = {*attempt.ranks, *self._added_ranks}
 
         self._watch_setup(state)
-        if now >= self._read_at + READ_S:
-            self._read_at = now
+        if now >= self._checked_at + READ_S:
+            self._checked_at = now
             if self._needs_update(state, now):
                 self._update(state, shim_pid, standbys, now)
-            self._recent.append(self._held)
+            self._held_history.append(self._held)
 
         if attempt is not None:
             self._pass_limits_to_ranks(attempt)
@@ -141,12 +141,16 @@ class HostMemory:
             heartbeat = worker.heartbeat
             if heartbeat is not None and not heartbeat.step and heartbeat.phase in (Phase.BOOT, Phase.SETUP):
                 size = (private_memory(worker.pid) or 0) - heartbeat.staged_bytes
-                self._budget.record_setup(worker.rank - min(state.record.workers), size)
+                local_rank = worker.rank - min(state.record.workers)
+                self._budget.record_setup(local_rank, size)
 
     def _needs_update(self, state: NodeState, now: float) -> bool:
-        if now >= self._updated_at + _UPDATE_S or state.doing is not Doing.RUNNING or self._limits.given_up:
+        if now >= self._updated_at + _UPDATE_S:
             return True
-        return abs(read_memory().free - self._free_bytes) >= _MOVED_BYTES
+        # Memory changes quickly while ranks start or end, and while a use is being freed.
+        if state.doing is not Doing.RUNNING or self._limits.given_up:
+            return True
+        return abs(read_memory().free - self._free_bytes) >= _SIGNIFICANT_CHANGE_BYTES
 
     def _update(self, state: NodeState, shim_pid: int | None, standbys: Collection[int], now: float) -> None:
         """Measure each use, get new limits from the budget, and start to empty the files that it gives up."""

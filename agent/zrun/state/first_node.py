@@ -26,7 +26,7 @@ from zrun.watch.rank.consensus import Consensus
 
 REPLICATED: Final = ("ddp", "own", "deepspeed-zero0")
 """The strategies under which the first node may hold nearly all of the state. "own" means no known model wrapper."""
-_SENT_BYTES: Final = 128 << 20
+_MAX_SENT_BYTES: Final = 128 << 20
 """What all ranks together may send to rank 0 for one checkpoint."""
 
 
@@ -58,7 +58,7 @@ def connect(consensus: Consensus, directory: StoragePath) -> range | None:
     first_directory, rank_count = consensus.broadcast_from_rank_zero([str(directory), len(node.ranks)])
     if node.number != 0:
         # From now on, `get_storage` returns this object for the paths in that directory.
-        mounts[Path(first_directory)] = FirstNodeDisk(Path(first_directory), _SENT_BYTES // consensus.world_size)
+        mounts[Path(first_directory)] = FirstNodeDisk(Path(first_directory), _MAX_SENT_BYTES // consensus.world_size)
     return range(rank_count)
 
 

@@ -116,14 +116,14 @@ def page() -> str:
     """Return the text of docs/reference/hooks.md."""
     lines = [_INTRODUCTION]
     lines += (f"| {library} | {oldest} | {newest} |" for library, (oldest, newest) in SUPPORTED.items())
-    lines += ["", "## Features", "", *_switches()]
+    lines += ["", "## Features", "", *_list_group_options()]
     for layer in Layer:
         lines += ["", f"### {layer.value}", "", "| Feature | Without it |", "|---|---|"]
         lines += (_row(feature) for feature in FEATURES.values() if feature.layer is layer)
     return "\n".join(lines)
 
 
-def _switches() -> Iterator[str]:
+def _list_group_options() -> Iterator[str]:
     """Yield a list item for each option that affects many features, so that the tables need not repeat it."""
     features = FEATURES.values()
     groups = {

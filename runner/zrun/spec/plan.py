@@ -18,9 +18,9 @@ PUBLISHED: Final = {"rsc-1": 6.50, "rsc-2": 2.34, "llama-3": 3.789}
 _AMOUNT: Final = rf"({units.NUMBER})\s*"
 _COUNT_SCALES: Final = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "G": 10**9, "T": 10**12}
 """The suffixes of counts, where B means billion."""
-_SCALES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15}
+_SI_SCALES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15}
 """The SI prefixes of bit rates and FLOP/s."""
-_TEXT_FORM: Final = {"type": ["string", "number"]}
+_STRING_OR_NUMBER: Final = {"type": ["string", "number"]}
 
 
 def count(text: str) -> int:
@@ -47,7 +47,7 @@ def rate(text: str) -> float:
         # The groups 1 and 2 match `400Gb/s`, and 3 and 4 match `400Gbps`.
         amount = bits[1] or bits[3]
         scale = bits[2] or bits[4]
-        return _positive(text, float(amount) * _SCALES[scale] / 8)
+        return _positive(text, float(amount) * _SI_SCALES[scale] / 8)
 
     size, slash, time_unit = text.partition("/")
     if not slash or time_unit != "s":
@@ -65,7 +65,7 @@ def _flops(text: str) -> float:
     match = re.fullmatch(_AMOUNT + r"([kMGTP]?)(?i:FLOPS?|FLOP/s)?", text)
     if not match or not match[2]:  # the prefix is required: a bare `989` would hardly mean 989 FLOP/s
         raise Wrong(f"{quoted(text)} is not a speed", "989T or 989TFLOPS: dense operations per second on one rank")
-    return _positive(text, float(match[1]) * _SCALES[match[2]])
+    return _positive(text, float(match[1]) * _SI_SCALES[match[2]])
 
 
 def _show_flops(value: float) -> str:
@@ -113,14 +113,16 @@ RATE: Final = omitted_if_none(
 FLOPS: Final = omitted_if_none(
     ScalarKind("operations per second, such as 989T", _flops, {"type": "string"}, _show_flops)
 )
-SHARE: Final = omitted_if_none(ScalarKind("a fraction such as 40% or 0.4", _fraction, _TEXT_FORM, _show_decimal))
-MFU: Final = omitted_if_none(ScalarKind("a fraction such as 40% or 0.4", _positive_fraction, _TEXT_FORM, _show_decimal))
+SHARE: Final = omitted_if_none(ScalarKind("a fraction such as 40% or 0.4", _fraction, _STRING_OR_NUMBER, _show_decimal))
+MFU: Final = omitted_if_none(
+    ScalarKind("a fraction such as 40% or 0.4", _positive_fraction, _STRING_OR_NUMBER, _show_decimal)
+)
 FAILURES: Final = omitted_if_none(
-    ScalarKind(f"failures per 1000 node-days, or {' | '.join(PUBLISHED)}", _failures, _TEXT_FORM, _show_decimal)
+    ScalarKind(f"failures per 1000 node-days, or {' | '.join(PUBLISHED)}", _failures, _STRING_OR_NUMBER, _show_decimal)
 )
 _BYTES: Final = omitted_if_none(SIZE)
 _DURATION: Final = omitted_if_none(duration(above_zero=False))
-_WORDS: Final = omitted_if_none(TEXT)
+_OPTIONAL_TEXT: Final = omitted_if_none(TEXT)
 _FLAG: Final = omitted_if_none(BOOLEAN)
 
 
@@ -128,7 +130,7 @@ def _number(what: str, most: int = 10**7) -> ScalarKind:
     return omitted_if_none(number(what, 1, most))
 
 
-def _word(*words: str) -> ScalarKind:
+def _one_of(*words: str) -> ScalarKind:
     return omitted_if_none(choice(*words))
 
 
@@ -139,13 +141,13 @@ PLAN: Final = Block(
         Field("frozen", COUNT, "number of parameters that need no gradient (default: 0)"),
         Field(
             "model",
-            _WORDS,
+            _OPTIONAL_TEXT,
             "model to size instead of giving params: a MODULE:CALLABLE that returns the module (built on the meta "
             "device), or a safetensors file, index or directory",
         ),
         Field(
             "loss",
-            _WORDS,
+            _OPTIONAL_TEXT,
             "MODULE:CALLABLE that takes the model and a micro-batch size and returns the loss; activation memory is "
             "then counted instead of estimated",
         ),
@@ -160,12 +162,12 @@ PLAN: Final = Block(
         Field("kv_heads", _number("a number of heads"), "number of key and value heads (default: heads)"),
         Field("head_width", _number("a width"), "dimension of one attention head (default: hidden / heads)"),
         Field("inner", _number("a width"), "intermediate size of the MLP (default: 4 x hidden)"),
-        Field("mlp", _word("gated", "plain"), "MLP type: gated (SwiGLU) or plain (two matrices) (default: gated)"),
+        Field("mlp", _one_of("gated", "plain"), "MLP type: gated (SwiGLU) or plain (two matrices) (default: gated)"),
         Field("dropout", _FLAG, "whether dropout masks count toward activation memory: true or false (default: false)"),
         Field("vocabulary", _number("a number of tokens"), "vocabulary size, used to count the memory of the logits"),
         Field(
             "wrap",
-            _WORDS,
+            _OPTIONAL_TEXT,
             "sizes of the FSDP wrap units in order, such as 64x400M or 16x(3x420M,430M); the remaining parameters "
             "form the root unit. With a MODULE:CALLABLE model: layer or superblock",
         ),
@@ -183,25 +185,25 @@ PLAN: Final = Block(
         ),
         Field(
             "recipe",
-            _WORDS,
+            _OPTIONAL_TEXT,
             "training dtypes: mixed, bf16, 8bit, fp32, fsdp2-mixed, or a list such as "
             "`parameters=bf16,gradients=bf16,master=none,moments=int8+int8` (default: mixed)",
         ),
         Field(
             "strategy",
-            _word("ddp", "zero1", "zero2", "zero3", "fsdp-noreshard", "hsdp", "hpz", "mics"),
+            _one_of("ddp", "zero1", "zero2", "zero3", "fsdp-noreshard", "hsdp", "hpz", "mics"),
             "sharding strategy of the script: ddp, zero1, zero2, zero3, fsdp-noreshard, hsdp, hpz or mics; a launch "
             "warns if it does not fit (default: the one seen in an earlier run)",
         ),
         Field(
             "optimizer",
-            _word("foreach", "fused", "loop"),
+            _one_of("foreach", "fused", "loop"),
             "optimizer implementation, which determines its temporary memory: foreach, fused or loop (default: "
             "foreach)",
         ),
         Field(
             "ddp_buckets",
-            _word("copy", "view"),
+            _one_of("copy", "view"),
             "DDP gradient buckets: copy, or view if the script sets gradient_as_bucket_view (default: copy)",
         ),
         Field(
@@ -216,18 +218,18 @@ PLAN: Final = Block(
         ),
         Field(
             "sync",
-            _word("every", "last"),
+            _one_of("every", "last"),
             "which backward passes of a step reduce sharded gradients: every, or last, which holds full gradients "
             "until then (default: every)",
         ),
         Field("sequence", _number("a number of tokens"), "sequence length in tokens"),
-        Field("checkpointing", _word("none", "full"), "activation checkpointing: none or full (default: none)"),
+        Field("checkpointing", _one_of("none", "full"), "activation checkpointing: none or full (default: none)"),
         Field(
-            "attention", _word("flash", "quadratic"), "attention implementation: flash or quadratic (default: flash)"
+            "attention", _one_of("flash", "quadratic"), "attention implementation: flash or quadratic (default: flash)"
         ),
         Field(
             "routing",
-            _word("flat", "hierarchical"),
+            _one_of("flat", "hierarchical"),
             "collective algorithm: flat for one ring over all ranks, or hierarchical for separate intra-node and "
             "inter-node rings (default: flat)",
         ),

@@ -47,10 +47,10 @@ def drive_phase(state: NodeState) -> None:
 
 def unwind_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that are still unwinding an uncaught exception, with the time at which they count as failed."""
-    if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING) or state.record.is_kill_pending:
+    if state.doing not in (*ACTIVE_STATES, Doing.FAILED, Doing.STOPPING):  # the node has no ranks
         return []
-    # `known_uncaught_at` is when the exception became certain to be uncaught.
-    # `current_in_flight_error` returns that exception, unless the rank has made progress since.
+    if state.record.is_kill_pending:  # the ranks are about to end anyway
+        return []
     return [
         (worker, worker.known_uncaught_at + LEAVING_S)
         for worker in state.record.living_workers

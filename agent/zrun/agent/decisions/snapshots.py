@@ -83,13 +83,14 @@ def _describe_risk(state: NodeState) -> str:
     if state.allocation_outlook.is_out_of_touch:
         return "the coordinator does not answer"
 
-    # A node that shuts down can wait only if the order will come soon. It will not if the node shuts down without a
-    # coordinator (`ending_without_coordinator`). With several nodes, the coordinator may first wait a whole lease for one of the others,
-    # which is longer than a scheduler's notice.
+    if not state.allocation_outlook.is_leaving:
+        return ""
+
+    # A node that shuts down can wait only if the order will come soon. Without a coordinator it never comes. With
+    # several nodes, the coordinator may first wait a whole lease for another, which outlasts a scheduler's notice.
     plan = state.record.plan
-    if state.allocation_outlook.is_leaving and (
-        state.ending_without_coordinator is not None or (plan is not None and plan.nnodes > 1)
-    ):
+    has_several_nodes = plan is not None and plan.nnodes > 1
+    if state.ending_without_coordinator is not None or has_several_nodes:
         return "the node is shutting down"
     return ""
 

@@ -42,7 +42,7 @@ from zrun.wire.metrics import ChartData, sends_chart_data
 from zrun.wire.order import JobConfig, JobOrder
 from zrun.wire.report import Doing, JobReport, WarnLine
 
-_FRESH_S: Final = 0.5
+_MAX_POLL_AGE_S: Final = 0.5
 """Heartbeats read longer ago than this predate a stall of the agent, and would make healthy ranks look hung."""
 
 
@@ -80,11 +80,11 @@ class JobRunner(Job):
         """The agent's SnapshotReplicator sets this and `missing_mirror`, for the report."""
 
         self._hardware = hardware
-        self._changed = changed
+        self._request_report = changed
         self._launcher = Launcher(self, gpus, hardware)
         self.snapshot_writer = SnapshotWriter(self)
-        self._link = ShimLink(self, self._launcher, self.snapshot_writer, beats, starter)
-        self.machine = NodeMachine(config.job, node, self._limits(), has_gpus=hardware.gpu_monitor is not None)
+        self._shim_link = ShimLink(self, self._launcher, self.snapshot_writer, beats, starter)
+        self.machine = NodeMachine(config.job, node, self._spec_event(), has_gpus=hardware.gpu_monitor is not None)
 
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
@@ -108,7 +108,7 @@ class JobRunner(Job):
             return False
         return pace.is_steady(self.machine.state) and self.machine.deadline() is None
 
-    def _catch_up(self) -> None:
+    def _poll_early_if_steady(self) -> None:
         """Poll a steady job ahead of time, because a report or the choice of a stop step needs recent heartbeats."""
         if time.monotonic() > self._polled_at + pace.POLL_S and self.is_steady:
             self.poll()
@@ -121,11 +121,11 @@ class JobRunner(Job):
         self.submitted_spec = spec_from_dict(config.spec)
         self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
         self.redactor = self.redactor.with_secrets(config.secrets.values())
-        self.feed(self._limits())
+        self.feed(self._spec_event())
 
     def apply_order(self, order: JobOrder, lease_s: float) -> None:
-        self._link.set_lease(lease_s)
-        self._catch_up()
+        self._shim_link.set_lease(lease_s)
+        self._poll_early_if_steady()
         if order.run is not None and order.run.attempt != self.machine.state.record.attempt:
             # Decide the memory limits before the machine sees the order, so that the launch waits until zrun has freed
             # what exceeds them.
@@ -153,7 +153,7 @@ class JobRunner(Job):
             self.attempt.reported_group = group.number if group is not None else 0
         if (fields := urgent_fields(self.machine.state)) != self._urgent_fields:
             self._urgent_fields = fields
-            self._changed()
+            self._request_report()
 
     def poll(self) -> None:
         """Feed the machine with what has happened. Also called when a rank with urgent news wakes the agent."""
@@ -230,12 +230,12 @@ class JobRunner(Job):
 
     def report(self) -> JobReport:
         """Return the job's part of the node's report, with recent heartbeats and without secrets."""
-        self._catch_up()
+        self._poll_early_if_steady()
         # A job that is not steady needs a new poll too, if the agent has stalled since the last one.
-        if time.monotonic() > self._polled_at + _FRESH_S:
+        if time.monotonic() > self._polled_at + _MAX_POLL_AGE_S:
             self.poll()
         # If the poll itself has stalled, that time must not count towards the heartbeats' age.
-        now = min(time.monotonic(), self._polled_at + _FRESH_S)
+        now = min(time.monotonic(), self._polled_at + _MAX_POLL_AGE_S)
 
         standbys = self._launcher.ranks.standby_bytes()
         report = build_job_report(
@@ -269,7 +269,7 @@ class JobRunner(Job):
         """Have the shim kill any remaining processes, drain their output and delete unredacted files."""
         for task in [*self._tasks]:
             task.cancel()
-        await self._link.close()
+        await self._shim_link.close()
         await self.storage.caught_up()
         self._launcher.close_attempt()
         self.read_left_over()  # output of earlier attempts that has not reached the logs yet
@@ -280,19 +280,19 @@ class JobRunner(Job):
         match action:
             case a.EnsureShim(why):
                 self.log.info("starting shim", why=why)
-                self.run(self._link.start())
+                self.run(self._shim_link.start())
             case a.StartSetup(why):
                 self.log.info("starting setup", why=why)
                 launcher.start_task = self.run(launcher.start_setup())
             case a.EndSetup(why):
                 self.log.warning("stopping setup", why=why)
                 launcher.setup_timeout = why
-                self._link.kill_all()
+                self._shim_link.kill_all()
             case a.AwaitGpuMemory(plan):
                 self.run(launcher.await_gpu_memory(plan))
             case a.CheckSharedDir(plan, why):
                 self.log.info("checking shared checkpoint.dir", attempt=plan.attempt, why=why)
-                self.run(launcher.check_shared_dir(plan, self._link.lease_s))
+                self.run(launcher.check_shared_dir(plan, self._shim_link.lease_s))
             case a.StartTorchrun(plan, number, why):
                 self.log.info("launching attempt", attempt=plan.attempt, launch=number, why=why)
                 launcher.close_attempt()
@@ -305,7 +305,7 @@ class JobRunner(Job):
             case a.SignalRanks(ranks, name, why):
                 self.log.info("signal", ranks=ranks, signal=name, why=why)
                 self.feed(e.Signalled(ranks, time.time()))
-                self._link.signal(ranks, Signals[f"SIG{name}"])
+                self._shim_link.signal(ranks, Signals[f"SIG{name}"])
             case a.AbortCommunicators(ranks, why):
                 self.log.info("abort communicators", why=why)
                 # As after a signal, whatever these ranks do from now on is no cause of failure.
@@ -314,7 +314,7 @@ class JobRunner(Job):
                     self.attempt.reported_heartbeats.request_abort()
             case a.KillAll(why):
                 self.log.info("kill all", why=why)
-                self._link.kill_all()
+                self._shim_link.kill_all()
 
             case a.Collect(incident, why):
                 self.log.info("collect evidence", why=why)
@@ -378,7 +378,7 @@ class JobRunner(Job):
         except OSError as error:
             self.log.warning("cannot store the final report", error=str(error))
 
-    def _limits(self) -> e.SpecChanged:
+    def _spec_event(self) -> e.SpecChanged:
         """Return the settings that the state machine needs from the job spec."""
         # `setup` says whether the job's setup commands have yet to run, which is looked up on the storage.
         try:

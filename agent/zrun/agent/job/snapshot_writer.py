@@ -31,7 +31,7 @@ class SnapshotWriter:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._number = 0
+        self._writer_count = 0
         """Counts the writers, so that each has its own log."""
         self._spawn_id: int | None = None
         """The shim's id of the writer whose result is awaited."""
@@ -40,16 +40,16 @@ class SnapshotWriter:
     @property
     def status_file(self) -> Path:
         """Where the newest writer says what it works on."""
-        return self._log.with_suffix(".status")
+        return self._log_path.with_suffix(".status")
 
     def start(self, node_rank: int, environment: dict[str, str]) -> None:
         job = self._job
         assert job.shim is not None
-        self._number += 1
+        self._writer_count += 1
         arguments = [str(node_rank), str(self.status_file)]
         argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", *arguments]
         # Not in the working directory, where a file such as queue.py would shadow a standard module.
-        job.shim.spawn(NAME, argv, environment, str(self._log.parent), self._log, ranks=None)
+        job.shim.spawn(NAME, argv, environment, str(self._log_path.parent), self._log_path, ranks=None)
         self._spawn_id = job.shim.latest_spawn_id
         self._pid = None
 
@@ -68,7 +68,7 @@ class SnapshotWriter:
 
     def handle_exit(self, exit_status: ProcessExit) -> None:
         """Report the result, which the writer has printed as a line of JSON. Without that line, report a failure."""
-        lines = self._job.read_log_tail(self._log)
+        lines = self._job.read_log_tail(self._log_path)
         if exit_status["exit_code"] == 0:
             for line in reversed(lines):
                 with contextlib.suppress(ValueError, TypeError):  # a library may print a warning at exit
@@ -93,9 +93,9 @@ class SnapshotWriter:
         self._job.feed(e.SnapshotPersisted(result))
 
     @property
-    def _log(self) -> Path:
+    def _log_path(self) -> Path:
         storage = self._job.storage
-        return (storage.local_folder.path or storage.node_dir) / f"persist-{self._job.boot}-{self._number}.log"
+        return (storage.local_folder.path or storage.node_dir) / f"persist-{self._job.boot}-{self._writer_count}.log"
 
 
 def _kill(pid: int) -> None:

@@ -37,7 +37,7 @@ class OffsetFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._fd: int | None = None
-        self._log = (0, 0)
+        self._log_inode_and_size = (0, 0)
         self._positions = dict.fromkeys(STREAMS, Position())
         self._load()
 
@@ -46,12 +46,12 @@ class OffsetFile:
 
     def committed_log_size(self, inode: int) -> int | None:
         """Return the last recorded size of the log, or None if the record is for another inode."""
-        recorded_inode, size = self._log
+        recorded_inode, size = self._log_inode_and_size
         return size if recorded_inode == inode else None
 
     def record_log(self, inode: int, size: int) -> None:
         """Record that the log was replaced, or got a line that came from neither stream."""
-        self._log = (inode, size)
+        self._log_inode_and_size = (inode, size)
         self._save()
 
     def advance(self, stream: str, position: Position, log: tuple[int, int]) -> bool:
@@ -60,7 +60,7 @@ class OffsetFile:
         Return False if the record could not be written. The caller must then keep the raw output.
         """
         self._positions[stream] = position
-        self._log = log
+        self._log_inode_and_size = log
         return self._save()
 
     def close(self) -> None:
@@ -74,7 +74,7 @@ class OffsetFile:
         self._path.unlink(missing_ok=True)
 
     def _save(self) -> bool:
-        parts = [_LOG.pack(*self._log), *(position.packed() for position in self._positions.values())]
+        parts = [_LOG.pack(*self._log_inode_and_size), *(position.packed() for position in self._positions.values())]
         try:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -93,9 +93,9 @@ class OffsetFile:
             return
 
         inode, size = _LOG.unpack_from(data)
-        self._log = (inode, size)
+        self._log_inode_and_size = (inode, size)
         for number, stream in enumerate(STREAMS):
-            offset, step, cutting, batch = _STREAM.unpack_from(data, _LOG.size + number * _STREAM.size)
+            offset, step, is_truncating_line, batch = _STREAM.unpack_from(data, _LOG.size + number * _STREAM.size)
             self._positions[stream] = Position(
-                offset, step or None, batch.rstrip(b"\0").decode("utf-8", "replace") or None, cutting
+                offset, step or None, batch.rstrip(b"\0").decode("utf-8", "replace") or None, is_truncating_line
             )

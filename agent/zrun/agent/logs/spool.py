@@ -58,10 +58,10 @@ class Spool:
         Redaction works on complete lines, so a chunk boundary cannot split a secret.
         """
         self._redactor = redactor
-        self._source = source
+        self._raw_path = source
         self._sink = sink
         self._offsets = offsets
-        self._tail = tail
+        self._last_lines = tail
         self._on_block = on_block
         self._stream = place.stream
 
@@ -88,12 +88,12 @@ class Spool:
 
     def poll(self) -> bool:
         """Convert some of the available complete lines. Return True if there may be more."""
-        self._skip()
+        self._skip_excess_backlog()
         return self._convert_next(final=False) and self._has_more
 
     def drain(self) -> None:
         """Convert everything after the rank has exited, including an unterminated last line."""
-        self._skip()
+        self._skip_excess_backlog()
         while self._convert_next(final=False):
             pass
         self._convert_next(final=True)
@@ -103,7 +103,7 @@ class Spool:
         if self._read()[0]:
             return False
         self.close()
-        self._source.unlink(missing_ok=True)
+        self._raw_path.unlink(missing_ok=True)
         return True
 
     def _convert_next(self, *, final: bool) -> bool:
@@ -155,7 +155,7 @@ class Spool:
             self._splitter.state = splitter_state
             raise
         self._advance(consumed_bytes)
-        self._tail.extend(converted.last_texts())
+        self._last_lines.extend(converted.last_texts())
         self._on_block(converted)
         return True
 
@@ -185,7 +185,7 @@ class Spool:
         """Return the raw file's size and modification time."""
         if self._file is None:
             try:
-                self._file = os.open(self._source, os.O_RDWR | os.O_CLOEXEC)
+                self._file = os.open(self._raw_path, os.O_RDWR | os.O_CLOEXEC)
             except FileNotFoundError:
                 return 0, 0.0
         status = os.fstat(self._file)
@@ -193,7 +193,7 @@ class Spool:
             self._offset = self._punched = 0
         return status.st_size, status.st_mtime
 
-    def _skip(self) -> None:
+    def _skip_excess_backlog(self) -> None:
         """Skip output that the size cap would discard anyway. This bounds the spool while the log is unwritable."""
         size, _ = self._stat()
         if size - self._offset > self._sink.cap:

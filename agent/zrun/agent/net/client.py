@@ -105,8 +105,8 @@ class CoordinatorClient:
         self._locator = LeaderLocator()
         """Chooses which coordinator to try next: the leader, if a response has named it, or else each in turn."""
         # `changed` sets both events. The first wakes `_send`, and the second `wait_for_change`.
-        self._changed = asyncio.Event()
-        self._awaited_change = asyncio.Event()
+        self._report_due = asyncio.Event()
+        self._wake_waiters = asyncio.Event()
 
         self.on_connect: Callable[[str], Awaitable[None]] | None = None
         """Called with the local address of each new connection, before anything is sent."""
@@ -115,7 +115,7 @@ class CoordinatorClient:
         self.fixed_address = False
         """Whether the coordinator has a fixed address, so that a rejection is final."""
 
-        self._refusals = 0
+        self._rejection_count = 0
         """How often a coordinator has rejected this agent."""
         self._outage_logged = False
         self._was_accepted = False
@@ -127,15 +127,15 @@ class CoordinatorClient:
 
     def changed(self) -> None:
         """Send a report now instead of at the next interval."""
-        self._changed.set()
-        self._awaited_change.set()
+        self._report_due.set()
+        self._wake_waiters.set()
 
     async def wait_for_change(self, within_s: float) -> None:
         """Return at the next call of `changed`, or after this time."""
-        self._awaited_change.clear()
+        self._wake_waiters.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
-                await self._awaited_change.wait()
+                await self._wake_waiters.wait()
 
     async def run(self) -> None:
         """Stay connected until cancelled, or until the coordinator rejects this agent."""
@@ -204,7 +204,7 @@ class CoordinatorClient:
         if self.on_connect is not None:
             await self.on_connect(str(socket.local_address[0]))
         await socket.send(encode_frame(self._hello()))
-        self._changed.set()
+        self._report_due.set()
 
         sending = asyncio.create_task(self._send(socket))
         receiving = asyncio.create_task(self._receive(socket))
@@ -222,10 +222,10 @@ class CoordinatorClient:
             try:
                 # `asyncio.wait_for` is avoided, because it can swallow a cancellation in Python 3.11.
                 async with asyncio.timeout(self.beat_s or REPORT_INTERVAL_S):
-                    await self._changed.wait()
+                    await self._report_due.wait()
             except TimeoutError:
                 pass  # nothing changed; send a periodic report
-            self._changed.clear()
+            self._report_due.clear()
             for message in self._report():
                 await socket.send(encode_frame(message))
             await asyncio.sleep(MIN_REPORT_GAP_S)
@@ -244,17 +244,18 @@ class CoordinatorClient:
                 self._on_message(peer_lists.restore(message) if isinstance(message, Order) else message)
 
     def _is_rejected(self, error: Exception) -> bool:
-        """Whether to give up, because every coordinator has rejected this agent.
-
-        An agent that was accepted before never gives up, because it may have ranks running.
-        """
-        why = _refusal(error)
-        if not why or self._was_accepted or not self.fixed_address:
+        """Count a rejection, and return whether to give up because every coordinator has rejected this agent."""
+        why = _rejection_reason(error)
+        if not why:  # an outage, which may pass
+            return False
+        if self._was_accepted:  # the agent may have ranks running
+            return False
+        if not self.fixed_address:  # an embedded coordinator may yet publish another address
             return False
 
-        self._refusals += 1
+        self._rejection_count += 1
         coordinators = self._address().strip(" ,").count(",") + 1
-        if self._refusals < coordinators:
+        if self._rejection_count < coordinators:
             return False
         self._on_message(Goodbye(why))  # tell the agent, as if the coordinator had sent this message
         return True
@@ -284,7 +285,7 @@ def _leader(error: Exception) -> str | None:
     return error.response.headers.get(LEADER_HEADER) if isinstance(error, InvalidStatus) else None
 
 
-def _refusal(error: Exception) -> str:
+def _rejection_reason(error: Exception) -> str:
     """Return the reason if the error is an explicit rejection, otherwise an empty string."""
     if isinstance(error, InvalidStatus) and error.response.status_code in NOT_ACCEPTED:
         return "the coordinator does not accept this token; create a join token on its host with `zrun token --join`"

@@ -50,7 +50,7 @@ class Reachability:
         self._alone = alone
         self.partition_detector = PartitionDetector(time.monotonic())
         """Its `elapsed` is the clock for the times below. That clock leaves out long stalls of the agent itself."""
-        self.port = PeerPort(lambda: self.partition_detector.since_contact_s, self._answered)
+        self.port = PeerPort(lambda: self.partition_detector.since_contact_s, self._record_reply)
         """The UDP port that sends and answers pings."""
         self.snapshot_server = SnapshotServer()
         """Serves this node's snapshots over TCP. It is opened here, because it has the same port number."""
@@ -64,7 +64,7 @@ class Reachability:
         """The nodes of each active attempt that has a lease."""
         self._joint: dict[tuple[str, int], JointProgress] = {}
         """By job and attempt."""
-        self._coordinator_is_away = False
+        self._has_logged_outage = False
         """The ranks are running on without a coordinator, and that has been logged."""
         self._was_cut_off = False
         """A job was cut off, and contact with the coordinator has not returned since."""
@@ -122,14 +122,15 @@ class Reachability:
             elif assessment.connectivity in (Connectivity.COORDINATOR_AWAY, Connectivity.TRAINING):
                 why_continuing = assessment.why
 
-        if why_continuing and not self._coordinator_is_away:
+        if why_continuing and not self._has_logged_outage:
             self._log.warning("continuing without coordinator", why=why_continuing)
-        self._coordinator_is_away = bool(why_continuing)
-        # DOUBT is the fraction of a lease after which the coordinator counts as silent.
-        self._was_cut_off = bool(cut_off) or (
-            self._was_cut_off and self.partition_detector.since_contact_s >= DOUBT * lease_s
-        )
+        self._has_logged_outage = bool(why_continuing)
+        self._was_cut_off = bool(cut_off) or (self._was_cut_off and self._is_coordinator_silent())
         return cut_off
+
+    def _is_coordinator_silent(self) -> bool:
+        """Whether the last contact is at least the fraction DOUBT of a lease ago."""
+        return self.partition_detector.since_contact_s >= DOUBT * self._lease_s
 
     def _find_lost_saves(self, states: Sequence[NodeState]) -> dict[str, str]:
         """On a node that is shutting down, return the jobs that can no longer save together, with reasons.
@@ -164,9 +165,8 @@ class Reachability:
     @property
     def has_partition_timed_out(self) -> bool:
         """Whether a partition has lasted so long that the agent should exit."""
-        return self._was_cut_off and self.partition_detector.since_contact_s >= max(
-            LEAVE_S, LEAVE_LEASES * self._lease_s
-        )
+        timeout_s = max(LEAVE_S, LEAVE_LEASES * self._lease_s)
+        return self._was_cut_off and self.partition_detector.since_contact_s >= timeout_s
 
     def _observe_ranks(self, states: Sequence[NodeState]) -> None:
         """Update the progress of each current attempt's joint collectives, and forget the other attempts."""
@@ -184,15 +184,14 @@ class Reachability:
         return joint.at if (joint := self._joint.get((job, attempt))) else -math.inf
 
     def _ping_peers(self) -> None:
-        reach = self.partition_detector
-        lease = self._lease_s
-        interval_s = PING_FRACTION * lease if reach.since_contact_s >= DOUBT * lease else IDLE_PING_S
-        if reach.is_leaving:
+        detector = self.partition_detector
+        interval_s = PING_FRACTION * self._lease_s if self._is_coordinator_silent() else IDLE_PING_S
+        if detector.is_leaving:
             interval_s = min(interval_s, LEAVING_PING_S)
-        if reach.elapsed - self._pinged_at < interval_s:
+        if detector.elapsed - self._pinged_at < interval_s:
             return
 
-        self._pinged_at = reach.elapsed
+        self._pinged_at = detector.elapsed
         attempts = {(group.job, group.plan.attempt) for group in self._groups}
         self._answered_at = {key: at for key, at in self._answered_at.items() if key[:2] in attempts}
         for group in self._groups:
@@ -203,15 +202,14 @@ class Reachability:
         """Warn once per outage about each peer that does not reply."""
         for node in group.others:
             key = (group.job, group.plan.attempt, node)
-            if (
-                self.partition_detector.elapsed - self._answered_at.setdefault(key, self.partition_detector.elapsed)
-                > PEER_WARNING_S
-            ):
+            now = self.partition_detector.elapsed
+            silent_s = now - self._answered_at.setdefault(key, now)  # a new peer's silence begins with this ping
+            if silent_s > PEER_WARNING_S:
                 self._answered_at[key] = math.inf
                 why = "without the coordinator, this node will keep its workers only while they complete collectives"
                 self._log.warning("peer unreachable", job=group.job, other=node, why=why)
 
-    def _answered(self, job: str, node: str, age_s: float) -> None:
+    def _record_reply(self, job: str, node: str, age_s: float) -> None:
         """Record a peer's reply, which says that its last contact with the coordinator was `age_s` ago."""
         group = next((group for group in self._groups if group.job == job), None)
         if group is not None:

@@ -17,7 +17,9 @@ from zrun.state.audit.usage import nested_code
 Loop = ast.For | ast.While
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _SCOPES: Final = (*FUNCTIONS, ast.ClassDef)
-_WITHOUT_ORDER: Final = frozenset({"add", "update", "discard", "remove", "clear", "len", "sorted", "min", "max"})
+_ORDER_INDEPENDENT_CALLS: Final = frozenset(
+    {"add", "update", "discard", "remove", "clear", "len", "sorted", "min", "max"}
+)
 """The methods and functions whose effect does not depend on the order of a set."""
 
 
@@ -89,9 +91,9 @@ class SourceFile:
 def _ignores_order(parent: ast.AST, use: ast.AST) -> bool:
     """Return whether this use of a set cannot show its order, as in `seen.add(x)`, `len(seen)` or `x in seen`."""
     if isinstance(parent, ast.Attribute):
-        return parent.attr in _WITHOUT_ORDER
+        return parent.attr in _ORDER_INDEPENDENT_CALLS
     if isinstance(parent, ast.Call):
-        return ast.unparse(parent.func) in _WITHOUT_ORDER
+        return ast.unparse(parent.func) in _ORDER_INDEPENDENT_CALLS
     return isinstance(parent, ast.Compare) or isinstance(getattr(use, "ctx", None), ast.Store)
 
 

@@ -44,13 +44,13 @@ class LightningSaves(StagedSaves):
     def save(self, step: int, *, force: bool) -> str:  # noqa: ARG002 - Lightning makes its regular saves itself
         """Save to a remote folder. An object store replaces a file atomically, so one name serves all saves."""
         url = f"{self._callback.dirpath}/on_request{self._callback.FILE_EXTENSION}"
-        self._save(url)
+        self._save_and_wait(url)
         return url
 
     def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - Lightning knows its step
-        self._save(str(path))
+        self._save_and_wait(str(path))
 
-    def _save(self, path: str) -> None:
+    def _save_and_wait(self, path: str) -> None:
         try:
             self._trainer.save_checkpoint(path, self._weights_only)
         except OSError:

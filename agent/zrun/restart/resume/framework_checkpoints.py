@@ -59,8 +59,8 @@ class FrameworkCheckpoints:
         """Gets the error with which the call ends."""
 
         self._rank = current_rank()
-        self._guard = Guard("automatic resume", self._rank.warn)
-        self._extras = extra_saves_of(self._rank)
+        self._resume_guard = Guard("automatic resume", self._rank.warn)
+        self._extra_saves = extra_saves_of(self._rank)
         """The extra saves, which the framework writes when zrun asks."""
 
         if (tracker := hooks.current()) is not None:
@@ -70,11 +70,11 @@ class FrameworkCheckpoints:
         self._tracker = tracker if leader and not script_owns_exit(self._rank) else None
         """Gives access to the ledger. It is None if this rank records nothing, as on all ranks but the leader."""
         self.format = checkpoints
-        self._identity = TrainingIdentity(self._rank, self._tracker, self._guard)
+        self._identity = TrainingIdentity(self._rank, self._tracker, self._resume_guard)
         """Knows which of the job's trainings this is, and writes its entries to the ledger."""
         self._catalog = Catalog(self._rank, self._tracker, checkpoints)
         """Lists that training's checkpoints."""
-        self._saves = FrameworkSaveLog(self._rank, self._guard, self._identity, self._catalog, checkpoints)
+        self._save_log = FrameworkSaveLog(self._rank, self._resume_guard, self._identity, self._catalog, checkpoints)
 
         self._chosen: Entry | None = None
         """The ledger's entry for the checkpoint that the framework is to load. Besides its "path", it has:
@@ -96,12 +96,12 @@ class FrameworkCheckpoints:
         self._verifier.use_model(None)  # the previous training may have ended with an exception
 
         if self._tracker is not None:
-            with self._guard:
+            with self._resume_guard:
                 self._begin(call())
 
     def _begin(self, call: Call) -> None:
         self._identity.begin(call, self._catalog)
-        self._extras.training_id = self.id
+        self._extra_saves.training_id = self.id
         # The code that tells the agent of each save asks `judge` which checkpoint a restart would use.
         self._rank.part(FrameworkTerms).judge = self._catalog.find_save_with_terms
         sources.writes_to(Path(call.directory))
@@ -173,7 +173,7 @@ class FrameworkCheckpoints:
         """
         if self._tracker is None:
             return None
-        return self._guard.wrap(self._propose)(state)
+        return self._resume_guard.wrap(self._propose)(state)
 
     def _propose(self, state: Candidate | None) -> tuple[Entry | None, str]:
         assert self._tracker is not None
@@ -240,9 +240,9 @@ class FrameworkCheckpoints:
             # The training had finished, but goes on after all. `resume_from` has left this report out.
             self._report_inexact_resume()
 
-        with self._guard:
+        with self._resume_guard:
             self._check_optimizer_settings(optimizers, restored=bool(chosen))
-        self._follow_model(create_changes, chosen)
+        self._restore_flags_and_watch(create_changes, chosen)
 
         if chosen.get("unsaved"):
             self._rank.report_risk(
@@ -258,7 +258,7 @@ class FrameworkCheckpoints:
         # This ends the job if it is about to repeat the training that another run has left unfinished.
         self._identity.give_way_to_unfinished_run(defaults)
 
-    def _follow_model(self, create_changes: Callable[[], ModelChanges], chosen: Entry) -> None:
+    def _restore_flags_and_watch(self, create_changes: Callable[[], ModelChanges], chosen: Entry) -> None:
         """Restore the flags that were recorded with the `chosen` checkpoint, and begin to watch the model."""
         if chosen.get("flags"):
             # The resume is wrong without these flags, so no guard may turn an error into a warning.
@@ -282,7 +282,7 @@ class FrameworkCheckpoints:
         """Surround the framework's save, and record it. It is `lasting` if it goes among the other checkpoints."""
         if self._tracker is None:
             return nullcontext()
-        return self._saves.saving(find_path, functools.partial(self._describe_save, step), step, lasting=lasting)
+        return self._save_log.saving(find_path, functools.partial(self._describe_save, step), step, lasting=lasting)
 
     def _describe_save(self, step: int | None) -> dict[str, Any]:
         """Return the ledger's fields for a checkpoint of this moment, most of which say what it omits."""
@@ -300,7 +300,7 @@ class FrameworkCheckpoints:
         # The number of ranks, and how many steps may be lost to resume on another number.
         fields |= self._rank.part(SizeTerms).describe()
         if self.get_sample_position is not None:
-            fields["samples"] = self._guard.wrap(self.get_sample_position)()
+            fields["samples"] = self._resume_guard.wrap(self.get_sample_position)()
         return fields
 
     # The end of the call
@@ -313,8 +313,8 @@ class FrameworkCheckpoints:
             self.on_failure(error)
 
     def finish(self) -> None:
-        self._guard.wrap(self._saves.delete_superseded_extras)()
-        self._extras.training_id = ""
+        self._resume_guard.wrap(self._save_log.delete_superseded_extras)()
+        self._extra_saves.training_id = ""
         # A call that returns after a stop signal has not completed its training.
         if not script_owns_exit(self._rank):
             self._identity.record("trained")

@@ -93,7 +93,8 @@ class ProgramSaver(Saver):
             if group_size != rank.world_size:
                 raise ValueError("the default process group does not have all ranks")
             self._consensus = consensus.Consensus(rank.rank, rank.world_size)
-            if not self._consensus.on_any_rank(not self._adapter.enabled):
+            is_disabled_on_some_rank = self._consensus.on_any_rank(not self._adapter.enabled)
+            if not is_disabled_on_some_rank:
                 self.timer = self._make_timer(rank.settings)
                 self._training.add_saver(self)
 

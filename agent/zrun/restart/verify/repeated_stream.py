@@ -17,9 +17,9 @@ class RepeatedStream:
 
     def __init__(self, earlier: RankRecord) -> None:
         self._contents = {step: earlier.content_of(step) for step in earlier.steps}
-        self._passes = earlier.loader_pass_by_step
+        self._pass_by_step = earlier.loader_pass_by_step
         """For each step, the id of its pass: [number of the pass, length of the dataset, world size]."""
-        self._exact_pass: list[int] | None = None
+        self._reproduced_pass: list[int] | None = None
         """The id of the latest pass in which a repeated step has had the same content as before."""
         self._last_step = max(earlier.steps, default=0)
         self._has_variety = len({digest for content in self._contents.values() for digest in content}) > 1
@@ -31,8 +31,8 @@ class RepeatedStream:
             for step, content in self._contents.items()
             for digest in content
         )
-        common = {digest for (_, digest), count in uses.items() if count > 1}
-        self._distinctive = {digest for _, digest in uses} - common
+        recurring = {digest for (_, digest), count in uses.items() if count > 1}
+        self._unique_digests = {digest for _, digest in uses} - recurring
 
     def comparable_digests(self, step: int, record: RankRecord) -> tuple[list[str], list[str]] | None:
         """Return a step's digests in the earlier attempt and in `record`, or None if they prove nothing."""
@@ -47,12 +47,12 @@ class RepeatedStream:
 
         # An attempt's first step may also have read the batches that it skipped, so [c] agrees with [a, b, c].
         if now[-len(before) :] == before[-len(now) :]:
-            self._exact_pass = self._passes[step]
+            self._reproduced_pass = self._pass_by_step[step]
             return before, now
 
         # The content differs, which a random augmentation could explain. It cannot explain a batch that the earlier
         # attempt had in another place, nor a difference in a pass that has already repeated a step exactly.
-        is_misplaced = now[-1] != before[-1] and now[-1] in self._distinctive
-        if is_misplaced or self._passes[step] == self._exact_pass:
+        is_misplaced = now[-1] != before[-1] and now[-1] in self._unique_digests
+        if is_misplaced or self._pass_by_step[step] == self._reproduced_pass:
             return before, now
         return None

@@ -74,11 +74,11 @@ class AttributeSaver:
             if self._baseline.get(path) == fingerprint:
                 continue
             self._baseline[path] = fingerprint
-            if self._saves_unchanged(survey, entry, fingerprint, save_rule, by_hook=by_hook):
+            if self._must_save_even_if_unchanged(survey, entry, fingerprint, save_rule, by_hook=by_hook):
                 self.paths_to_save.add(path)
         return survey
 
-    def _saves_unchanged(
+    def _must_save_even_if_unchanged(
         self, survey: AttributeSurvey, entry: Found, fingerprint: Any, save_rule: SaveRule, *, by_hook: bool
     ) -> bool:
         """Whether to save an attribute even if it never changes, because a restart might give it another value."""

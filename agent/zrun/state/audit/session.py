@@ -56,8 +56,8 @@ class Audit:
 
         self._steps_since_scan = 0
         # A wrapped call returns None if it fails, so either of these checks may be missing.
-        self._changes = self._state_guard.wrap(Changes)(train_state)
-        self._unregistered = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
+        self._scanner = self._state_guard.wrap(Changes)(train_state)
+        self._optimizer_check = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
 
         self._measurements = StepMeasurements(context, train_state, step, self._repeat_guard, self._risks.append)
         self.reported = self._measurements.reported
@@ -76,7 +76,7 @@ class Audit:
             with self._repeat_guard:
                 self._measurements.step_begun(step, batch, self._steps_since_scan)
         if self._risks:
-            self._report()
+            self._report_risks()
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Run the checks that are due. Call it before the step is saved."""
@@ -85,18 +85,18 @@ class Audit:
             with self._repeat_guard:
                 self._measurements.step_done(step)
 
-        if self._unregistered is not None and not self._optimizer_guard.disabled:
+        if self._optimizer_check is not None and not self._optimizer_guard.disabled:
             with self._optimizer_guard:
-                self._risks += self._unregistered.check()
+                self._risks += self._optimizer_check.check()
 
         self._steps_since_scan += 1
         if steps_done in _TRIAL_CAPTURES:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
                 self._trial_capture(run_state)
-        if self._changes is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._changes.cost:
+        if self._scanner is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._scanner.cost:
             self._state_guard.wrap(self._scan)(None, [])
 
-        self._report()
+        self._report_risks()
         # After 1, 2, 4, 8... steps, and at a fixed interval.
         if steps_done.bit_count() == 1 or steps_done % _COMPARE_RANKS_EVERY == 0:
             self._compare_ranks()
@@ -104,13 +104,14 @@ class Audit:
     def close(self, *, failed: bool) -> None:
         """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
         self._train_state.on_capture = None
-        if self._unregistered is not None:
-            self._unregistered.close()
+        if self._optimizer_check is not None:
+            self._optimizer_check.close()
         self._measurements.close()
-        if not (failed and self._context.settings.strict):
-            self._report()
+        could_mask_error = failed and self._context.settings.strict  # under `checkpoint.strict`, a report raises
+        if not could_mask_error:
+            self._report_risks()
 
-    def _report(self) -> None:
+    def _report_risks(self) -> None:
         while self._risks:
             self._risks.pop(0).report(self._context)
 
@@ -121,8 +122,8 @@ class Audit:
         """
         self._steps_since_scan = 0
         self._risks += [FoundRisk(Risk.STATE_UNSAVABLE, f"left out of checkpoints: {reason}") for reason in omitted]
-        if self._changes is not None:
-            self._risks += self._changes.check(values)
+        if self._scanner is not None:
+            self._risks += self._scanner.check(values)
 
     def _trial_capture(self, run_state: Mapping[str, Any]) -> None:
         """Do what a save does, short of copying. The results are dropped, because only the errors matter."""

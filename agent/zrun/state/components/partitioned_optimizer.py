@@ -210,12 +210,11 @@ class PartitionedOptimizerState(OptimizerState):
         """Return zeros in the shape of the partition, to be filled with the element-wise state `name`."""
         source = allocator.source
         dtype = source.dtype(name)
-        if (
-            self._masters
-            and dtype.is_floating_point
-            and not source.has_tensor(f"master/{self._name(template.parameter)}")
-        ):
-            dtype = flat.dtype  # saved without master weights, perhaps in half precision
+        if self._masters and dtype.is_floating_point:
+            was_saved_with_masters = source.has_tensor(f"master/{self._name(template.parameter)}")
+            if not was_saved_with_masters:
+                # The saved moments may be in half precision. They must now match the master weights.
+                dtype = flat.dtype
         device = placement.find_device(source, name, allocator.parameter)
         return torch.zeros_like(flat.detach(), dtype=dtype, device=device)
 
@@ -228,7 +227,8 @@ class PartitionedOptimizerState(OptimizerState):
         key = self._unsplit_state_key(partition)
         tensors: dict[str, torch.Tensor] = {}
         encoded = encode(dict(state), key, tensors)
-        if not any(tensor.dim() and tensor.shape != flat.shape for tensor in tensors.values()):
+        is_splittable = all(tensor.dim() == 0 or tensor.shape == flat.shape for tensor in tensors.values())
+        if is_splittable:
             return False
 
         values |= {key: encoded, f"layout/{key}": self._layout(partition)}

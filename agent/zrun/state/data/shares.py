@@ -60,9 +60,9 @@ def split_global_batch(size: int, rank: int, world_size: int, micro_batch: int |
     start, stop = share_of(size, rank, world_size)
     # `-(-a // b)` rounds up. The largest share sets the number of micro-batches for all ranks.
     largest = -(-size // world_size)
-    step = micro_batch or largest
+    part_size = micro_batch or largest
     ranges: list[tuple[int, int]] = []
-    for number in range(-(-largest // step)):
-        first = min(start + number * step, stop)
-        ranges.append((first, min(first + step, stop)))
+    for number in range(-(-largest // part_size)):
+        first = min(start + number * part_size, stop)
+        ranges.append((first, min(first + part_size, stop)))
     return Cut(ranges, [(last - first) * world_size / size for first, last in ranges])

@@ -54,7 +54,7 @@ class Source:
         raise NotImplementedError
 
     def undo(self) -> None:
-        pass
+        """Put back the state that the stream had before `open`."""
 
     def end_pass(self) -> None:
         pass

@@ -3,7 +3,7 @@
 It also remembers the timeout that each group would have under torchrun: the default of `watchdog.collective`.
 
 torch's timeout would end a hung rank before zrun has found the cause. Say that torch's default is 600 s, and that zrun
-may wait 1,800 s. The group then gets 1,920 s, and `_replaced[1920]` is 600.
+may wait 1,800 s. The group then gets 1,920 s, and `_default_by_timeout[1920]` is 600.
 """
 
 import contextlib
@@ -29,9 +29,9 @@ class GroupTimeouts:
     def __init__(self, rank: RankContext) -> None:
         self._settings = rank.settings
         self._guard = Guard("collective timeout hook", rank.warn)
-        self._replaced: dict[float, float] = {}
+        self._default_by_timeout: dict[float, float] = {}
         """For each timeout that zrun has chosen, the default of torch that it has replaced, in seconds."""
-        self._created: dict[str, float] = {}
+        self._timeout_by_group: dict[str, float] = {}
         """By group name, the timeout with which the group was created."""
         self._longest_s = 0.0
         """The longest timeout that any group so far would have under torchrun."""
@@ -57,8 +57,8 @@ class GroupTimeouts:
 
     def of(self, group: Any) -> tuple[float, float]:
         """Return the group's actual timeout, and its timeout under torchrun. Both are 0.0 if they are unknown."""
-        actual = _configured_s(group) or self._created.get(group.group_name, 0.0)
-        return actual, self._replaced.get(actual, actual)
+        actual = _configured_s(group) or self._timeout_by_group.get(group.group_name, 0.0)
+        return actual, self._default_by_timeout.get(actual, actual)
 
     def _choose(self, default: timedelta) -> timedelta:
         """Return the timeout to use in the place of torch's `default`."""
@@ -70,7 +70,7 @@ class GroupTimeouts:
         seconds = round(max(settings.longest_wait_s, self._longest_s, default_s) + _MARGIN_S)
         # A group that is split from another inherits only the number. So each default needs a number of its own,
         # by which `of` can find it again.
-        while self._replaced.setdefault(seconds, default_s) != default_s:
+        while self._default_by_timeout.setdefault(seconds, default_s) != default_s:
             seconds += 1
         return timedelta(seconds=seconds)
 
@@ -79,7 +79,7 @@ class GroupTimeouts:
         result, error = yield
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
             (timeout,) = (argument for argument in (*args, *kwargs.values()) if isinstance(argument, timedelta))
-            self._created[group.group_name] = timeout.total_seconds()
+            self._timeout_by_group[group.group_name] = timeout.total_seconds()
             self.creating_packages[group.group_name] = _calling_libraries()
             self._longest_s = max(self._longest_s, self.of(group)[1])
 

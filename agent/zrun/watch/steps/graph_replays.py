@@ -30,14 +30,14 @@ class _Graphs:
 
     def __init__(self, guard: Guard, replayed: Callable[[], None]) -> None:
         self._guard = guard
-        self._replayed = guard.wrap(replayed)
-        self._calls: weakref.WeakKeyDictionary[Any, _Calls] = weakref.WeakKeyDictionary()
+        self._on_replay = guard.wrap(replayed)
+        self._calls_by_graph: weakref.WeakKeyDictionary[Any, _Calls] = weakref.WeakKeyDictionary()
 
     def capture_begin(self, original: Callable[..., Any], graph: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(graph, *args, **kwargs)
         with self._guard:
-            self._calls[graph] = []
-            optimizer_steps.set_step_interceptor(self._guard.wrap(partial(_hold_back, self._calls[graph])))
+            self._calls_by_graph[graph] = []
+            optimizer_steps.set_step_interceptor(self._guard.wrap(partial(_hold_back, self._calls_by_graph[graph])))
         return result
 
     def capture_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -47,14 +47,14 @@ class _Graphs:
     def replay(self, original: Callable[..., Any], graph: Any, *args: Any, **kwargs: Any) -> Any:
         calls: _Calls = []
         with self._guard:
-            calls = self._calls.get(graph, [])
+            calls = self._calls_by_graph.get(graph, [])
         # A replay cannot be paused for a listener. So of [BEFORE, AFTER, BEFORE, AFTER], from two optimizers, the first
         # is sent before the replay and the other three after it.
         before = list(takewhile(lambda call: call[0] == BEFORE_STEP, calls))
         _notify(before)
         result = original(graph, *args, **kwargs)
         _notify(calls[len(before) :])
-        self._replayed()
+        self._on_replay()
         return result
 
 

@@ -106,7 +106,10 @@ def renew_lease(cluster: ClusterState, job: str, node: str, boot: str) -> bool:
     node_entry = cluster.node_table.nodes.get(node)
     # The job forgets a node's last report once it has been told that the node is gone or silent.
     journaled_report = record.event_summary.heard.get(node) if record is not None else None
-    if node_entry is None or journaled_report is None or not node_entry.boot == journaled_report.boot == boot:
+    if node_entry is None or journaled_report is None:
+        return False
+    is_same_agent = node_entry.boot == journaled_report.boot == boot
+    if not is_same_agent:
         return False
 
     # Only the first renewal since the agent's last report is logged.

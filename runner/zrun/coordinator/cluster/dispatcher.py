@@ -54,13 +54,18 @@ class Dispatcher:
         configs = [self._state.environments.build_job_config(job) for job in jobs if job.id not in link.configured_jobs]
         # If no agent is about to supply a job's missing secrets, its config goes out without them.
         for job in jobs:
-            if job.missing_secrets and job.id not in link.configured_jobs | link.secrets_held:
+            if _is_config_missing_secrets(job, link):
                 why = f"{', '.join(job.missing_secrets)}: passed at submission and never stored on disk"
                 job.log.warning("secrets missing", node=node, why=why)
         self._state.order_book.send(link, configs, node_entry.report_serial, lease, self._state.clock.now())
 
     def _secrets_awaited(self, job: JobRecord, link: Link) -> bool:
         """Return whether another agent is about to supply secrets that both this agent and the coordinator lack."""
-        if not job.missing_secrets or job.id in link.configured_jobs | link.secrets_held:
+        if not _is_config_missing_secrets(job, link):
             return False
         return any(job.id in other.requested_secrets for other in self._state.agent_links.values())
+
+
+def _is_config_missing_secrets(job: JobRecord, link: Link) -> bool:
+    """Whether the job's config has yet to be sent, and neither the coordinator nor this agent has all its secrets."""
+    return bool(job.missing_secrets) and job.id not in link.configured_jobs | link.secrets_held

@@ -32,7 +32,7 @@ def looks_secret(name: str) -> bool:
     return bool(_SECRET_NAME.search(name))
 
 
-def _forms(value: str) -> Iterator[str]:
+def _spellings_of(value: str) -> Iterator[str]:
     """Yield the spellings under which a secret may appear in a text. `[1:-1]` removes the enclosing quotes."""
     yield value
     yield json.dumps(value)[1:-1]
@@ -95,7 +95,7 @@ class Redactor:
             if len(lines) > 1:
                 parts.update(line for line in lines if len(line) >= LONG_LINE)
             for part in parts:
-                forms |= {form for form in _forms(part) if len(form) >= SHORTEST}
+                forms |= {form for form in _spellings_of(part) if len(form) >= SHORTEST}
         self._forms = sorted(forms, key=len, reverse=True)
         self.active = bool(forms)
         """Whether there are any secrets."""

@@ -74,10 +74,9 @@ def confidence_of(
     """Return the confidence that the suspects are the cause."""
     if provable:
         return PROVED
-    if (
-        diagnosis.kind == "inconclusive"
-        or not signs
-        or not all(observed.records_collectives for observed in live_ranks)
-    ):
+    if diagnosis.kind == "inconclusive" or not signs:
+        return UNSURE
+    # A rank that does not record its collectives looks like a suspect even if it only waits in one.
+    if not all(observed.records_collectives for observed in live_ranks):
         return UNSURE
     return LIKELY

@@ -83,12 +83,12 @@ def find_gap(handle: int, size: int) -> Gap:
         digits_end = digits_start + _WIDTH
         digits = block[digits_start:digits_end]
         if block.startswith(_END, digits_end) and digits.strip().isdigit():
-            return _gap_ending(handle, at + digits_end + len(_END), int(digits))
+            return _gap_ending_at(handle, at + digits_end + len(_END), int(digits))
         at += key_start + 1  # no marker's number follows this key, so search on behind it
     return Gap()
 
 
-def _gap_ending(handle: int, end: int, shift: int) -> Gap:
+def _gap_ending_at(handle: int, end: int, shift: int) -> Gap:
     """Return the gap whose marker line ends at the physical offset `end`."""
     search_start = max(0, end - _LONGEST_LINE)
     line_start = os.pread(handle, end - 1 - search_start, search_start).rfind(b"\n") + 1

@@ -101,8 +101,9 @@ def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Ma
 
     for run, match in candidates:
         was_interrupted = run.slurm and slurm.requeued_since(run.slurm) and run.state != JobState.SUCCEEDED
-        # If a command has made the same launch several times, nothing says which of the runs is this launch's.
-        if was_interrupted and not (match.has_twin and request.is_launch):
+        # A shell script may have the same torchrun line twice. Nothing then says which of the runs is this line's.
+        is_ambiguous = match.has_twin and request.is_launch
+        if was_interrupted and not is_ambiguous:
             choice = resume_requeued(run, slurm)
             if not match.distance:
                 return choice

@@ -19,7 +19,7 @@ from zrun.spec.syntax.shell_words import split
 from zrun.spec.syntax.variables import Variables, check_length
 
 EXAMPLE: Final = "a script, -m module or launcher command, with its arguments, for example: train.py --lr 1e-4"
-_LAUNCHERS: Final = frozenset(
+_REFUSED_LAUNCHERS: Final = frozenset(
     {
         "mpirun",
         "mpiexec",
@@ -38,7 +38,7 @@ _LAUNCHERS: Final = frozenset(
     }
 )
 """The programs with which `run` may not begin. Forms that zrun translates, such as `uv run`, do not get this far."""
-_UNDERSTOOD: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
+_TRANSLATED_LAUNCHERS: Final = frozenset({"torchrun", "deepspeed", "accelerate", "uv", "poetry", "conda"})
 """The launchers that may stay in a suggested command, because zrun translates them."""
 _LAUNCHER_MODULES: Final = frozenset(
     {"torch.distributed.run", "torch.distributed.launch", "torch.distributed.launcher"}
@@ -133,7 +133,7 @@ def validate_command(words: list[str]) -> list[str]:
     """Return the arguments if zrun can run them. Otherwise raise Wrong with a suggestion."""
     first = words[0]
     name = first.rsplit("/", 1)[-1]
-    if name in _LAUNCHERS:
+    if name in _REFUSED_LAUNCHERS:
         raise Wrong(f"run starts {quoted(first)}, but zrun starts the workers itself", _suggest_command(words))
 
     if first == "-m":
@@ -166,7 +166,7 @@ def _suggest_command(words: list[str]) -> str:
         starts_module = (
             word in {"-m", "--module"} and index + 1 < len(words) and words[index + 1] not in _LAUNCHER_MODULES
         )
-        if word.endswith(".py") or starts_module or word in _UNDERSTOOD:
+        if word.endswith(".py") or starts_module or word in _TRANSLATED_LAUNCHERS:
             line = f"run: {shlex.join(['-m', *words[index + 1 :]] if starts_module else words[index:])}"
             dropped = shlex.join(option for option in words[1:index] if not option.startswith("python"))
             return f"{line}  # and give {dropped} as nodes, nproc_per_node, env or setup" if dropped else line

@@ -25,8 +25,11 @@ SLACK_S: Final = 0.25
 def early_exit_deadlines(state: NodeState) -> list[tuple[WorkerRecord, float]]:
     """List ranks that exited with code 0 before the others, with the time at which that becomes a failure."""
     record = state.record
-    # `is_observe_only` means that the job runs under `--observe`, where an early exit is no failure by itself.
-    if state.doing not in ACTIVE_STATES or not record.living_workers or not record.all_seen or state.is_observe_only:
+    if state.doing not in ACTIVE_STATES or not record.living_workers:
+        return []  # nobody is left who could need an exited rank
+    if not record.all_seen:
+        return []  # some ranks have yet to start
+    if state.is_observe_only:  # as under torchrun, an exit with code 0 is no failure by itself
         return []
     if all(worker.finished_at is not None for worker in record.living_workers):
         return []  # the others have finished too and are only slow to exit

@@ -24,23 +24,22 @@ def handle_stragglers(context: EventContext, event: StragglersChanged) -> None:
         return
     job.latest_attempt.slow = dict(event.nodes)
     for assignment in filter(None, map(job.latest_attempt.assignment_of, event.nodes)):
-        if earlier := job.spent.replaced_stragglers.get(assignment.node_rank):
-            readmit(context, earlier, f"the same ranks are slow on {assignment.node}")
+        if replaced_node := job.spent.replaced_stragglers.get(assignment.node_rank):
+            readmit(context, replaced_node, f"the same ranks are slow on {assignment.node}")
 
 
 def drain_nodes(context: EventContext) -> None:
     """Restart gracefully if a node should leave the running attempt and another can take its place."""
     job = context.job
-    if (
-        job.stage is not Stage.RUNNING
-        or job.latest_attempt is None
-        or job.open_incident is not None
-        or forbids_restarts(job)
-    ):
+    if job.stage is not Stage.RUNNING or job.latest_attempt is None:
+        return
+    if job.open_incident is not None:  # a fault or a suspected hang is dealt with first
+        return
+    if forbids_restarts(job):
         return
 
-    unhealthy = _unhealthy(job)
-    slow = _slow(job)
+    unhealthy = _replaceable_unhealthy_nodes(job)
+    slow = _replaceable_slow_nodes(job)
     if not unhealthy and not slow:
         return
     # Every unhealthy node needs a replacement. Slow nodes are replaced one at a time.
@@ -82,12 +81,12 @@ def replacements_wanted(job: Job) -> int:
     incident = job.open_incident
     # `propose_move` suspects a node on which the same failure has occurred in two attempts in a row.
     blames_node = incident is not None and (incident.fault is FaultClass.HARDWARE or propose_move(job, incident))
-    if unhealthy := _unhealthy(job):
+    if unhealthy := _replaceable_unhealthy_nodes(job):
         return len(unhealthy)
-    return 1 if blames_node or _slow(job) else 0
+    return 1 if blames_node or _replaceable_slow_nodes(job) else 0
 
 
-def _unhealthy(job: Job) -> dict[str, str]:
+def _replaceable_unhealthy_nodes(job: Job) -> dict[str, str]:
     """Return the hardware problems of the nodes that are worth replacing.
 
     A job that has never saved would lose all its work, so it runs for as long as it can.
@@ -98,7 +97,7 @@ def _unhealthy(job: Job) -> dict[str, str]:
     return unhealthy_members(job) if restartable else {}
 
 
-def _slow(job: Job) -> list[NodeAssignment]:
+def _replaceable_slow_nodes(job: Job) -> list[NodeAssignment]:
     """Return the slow nodes, except at a node rank whose node has been replaced for slowness before."""
     if job.latest_attempt is None:
         return []

@@ -40,12 +40,17 @@ def is_down(job: Job, node: Member) -> bool:
     """Return whether it is certain that no process of the latest attempt runs, or will run, on the node."""
     if is_lost(job, node):
         return True
-    if job.latest_attempt is None or not node.fresh or node.silent or node.doing not in DEAD:
+    if job.latest_attempt is None:
+        return False
+    has_current_report = node.fresh and not node.silent
+    if not has_current_report or node.doing not in DEAD:
         return False
     assignment = job.latest_attempt.assignment_of(node.name)
-    # An idle agent that has not `seen` the attempt's order yet may still receive it and start ranks. One that has
-    # restarted since, and so has another `boot`, is no longer part of the attempt.
-    return assignment is None or node.boot != assignment.boot or node.seen >= job.latest_attempt.number
+    # An agent that has restarted, and so has another `boot`, is no longer part of the attempt.
+    if assignment is None or node.boot != assignment.boot:
+        return True
+    # The idle agent must have `seen` the attempt's order. Otherwise it may still receive it and start ranks.
+    return node.seen >= job.latest_attempt.number
 
 
 def is_lost(job: Job, node: Member) -> bool:

@@ -18,7 +18,9 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
     """Return whether the batch may be to blame: the error came in a step that zrun can skip, before its update."""
     if not failure.step or not _can_be_skipped(failure):
         return False
-    if failure.phase not in {"step", "first_step"} or not _may_come_from_batch(job, failure):
+    if failure.phase not in {"step", "first_step"}:  # an evaluation, a save or the set-up does not use the batch
+        return False
+    if not _may_come_from_batch(job, failure):
         return False
 
     # If the step is already complete, the error came after its update. Prefer the failed node's own count, if it has
@@ -110,7 +112,10 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
     All device errors look alike. Without this rule, attempt 2 above would count as the same error without progress,
     which fails the job.
     """
-    if failure is None or job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
+    if failure is None or job.spec is None:
+        return False
+    is_quarantine_enabled = job.spec.data.quarantine_after and job.spec.data.max_quarantined
+    if not is_quarantine_enabled:
         return False
     is_located = (
         job.policy >= Policy.V8 and failure.device_error_steps is not None and failed_in_step(job, attempt, failure)
@@ -128,12 +133,10 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
     # Incidents are numbered from 1.
     verdict = job.incidents[previous_incident - 1].verdict if previous_incident is not None else None
     previous_failure = verdict.failure if verdict is not None else None
+    if previous_failure is None or previous_failure.rank != failure.rank:  # another rank has read other samples
+        return 0
     # A failure that already has its own strike must not be counted twice.
-    if (
-        previous_failure is None
-        or previous_failure.rank != failure.rank
-        or strike_key(job, previous_failure) in job.spent.batch_strikes
-    ):
+    if strike_key(job, previous_failure) in job.spent.batch_strikes:
         return 0
     return int(_includes(previous_failure.device_error_steps, failure.step))
 
