@@ -1,7 +1,7 @@
 """Decides the state of a run that has no coordinator to ask, from its files and from Slurm's description of its job.
 
-In this file, *job* means the Slurm batch job, and *run* means zrun's job inside it. The job *holds* the run for as long
-as it may continue it, and commands then show the run as PENDING. A run that is requeued once passes these phases:
+In this file, *job* means the Slurm batch job, and *run* means zrun's job inside it. While the job may still continue
+the run, commands show the run as PENDING. A run that is requeued once passes these phases:
 
     Slurm's state   verdict.json   phase
     PENDING         none           WAITING
@@ -50,8 +50,8 @@ class Standing:
     Attributes:
         record: The run's slurm.json. Its `submission` is None if the batch script is the user's own.
         run_state: The state in verdict.json, or "" without that file. It may be from before this Slurm job.
-        facts: The job's fields from scontrol. They are {} if Slurm did not answer, and None if there was no need to
-            ask, in which case the run counts as released.
+        scontrol_fields: The job's fields, such as JobState. They are {} if Slurm did not answer, and None if there was
+            no need to ask, in which case the run counts as released.
         is_stopped: `zrun stop` was given for this Slurm job.
         outlives_failure: zrun's batch script carries on after the run's failure, as after a hardware fault.
         is_resuming: A launch has asked for a resume that no coordinator has taken up yet, so `run_state` is outdated.
@@ -80,7 +80,6 @@ class Standing:
 
     @property
     def may_continue_run(self) -> bool:
-        """Whether the job may still continue the run."""
         return self.phase is not Phase.RELEASED
 
     @property
@@ -90,10 +89,10 @@ class Standing:
 
     @property
     def excludes_other_jobs(self) -> bool:
-        """Whether the job keeps the run even from a launch in another Slurm job. This is narrower than `may_continue_run`.
+        """Whether a launch in another Slurm job must leave the run to this job.
 
-        A user's own batch script may submit its successor before it ends. That successor must be able to take the run,
-        so once an allocation has begun the run, it stays reserved only if zrun has submitted the job.
+        Once an allocation has begun the run, that holds only if zrun has submitted the job. A user's own batch script
+        may submit its successor before it ends, and that successor must be able to take the run.
         """
         if self.phase in {Phase.ACTIVE, Phase.ENDING}:
             return self.record["submission"] is not None
@@ -113,6 +112,7 @@ class Standing:
         # A BatchFlag of 0 means an interactive allocation, which has no batch script to continue the run.
         if self.scontrol_fields is None or self.slurm_state in ENDED or self.scontrol_fields.get("BatchFlag") == "0":
             return Phase.RELEASED
+        # Until this job has begun the run, `run_state` is from an earlier job, and so does not release the run.
         if self.has_begun and self.run_state == JobState.SUCCEEDED:
             return Phase.RELEASED
 
@@ -149,7 +149,6 @@ class Standing:
 
     @property
     def was_cancelled(self) -> bool:
-        """Whether the job was cancelled."""
         # Slurm keeps no record of an array's task, such as `12_3`, that is cancelled in the queue.
         return self.slurm_state == "CANCELLED" or (self.slurm_state == FORGOTTEN and "_" in self.job)
 
@@ -181,6 +180,7 @@ class Standing:
                 "nodes": [],
                 "exit_code": int(exit_code_of(JobState(self.state), timed_out=False)),
             }
+        # The job has ended early without `zrun stop`, as after scancel or an error in its batch script.
         if self.scontrol_fields and not (self.has_begun or self.is_stopped):
             changes["reason"] = f"{self.describe()} before it began the run"
             if self.slurm_state != "CANCELLED":

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 OBSERVED: Final = "continue it as you would without zrun, which does not resume a run that it only observed"
-"""For a run without checkpoints of a Session. Resuming it would only start the script from the top."""
+"""The advice after `--observe` without a Session's checkpoints, where a resume would start the script from the top."""
 TYPED: Final = "typed"
 """The key in a spec's `torchrun.options` of the command as the user gave it."""
 _LONGEST_COMMAND: Final = 200

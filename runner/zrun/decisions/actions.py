@@ -81,7 +81,7 @@ class RecordEvent:
 
 @dataclass(frozen=True, slots=True)
 class RecordNodeFault:
-    """Count a fault against a node that could not start a job that runs on other nodes."""
+    """Like StrikeNode below, for a node that could not start a job that runs on other nodes."""
 
     node: str
     why: str
@@ -90,7 +90,10 @@ class RecordNodeFault:
 
 @dataclass(frozen=True, slots=True)
 class StrikeNode:
-    """Count an incident toward a node's quarantine, which keeps jobs off it. With `hardware`, that starts at once."""
+    """Count an incident toward a node's quarantine, which keeps jobs off it.
+
+    With `hardware`, one incident is enough for the quarantine.
+    """
 
     node: str
     why: str

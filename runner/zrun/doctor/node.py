@@ -3,8 +3,8 @@
 The node's `facts` have one entry for each subject in _CHECKS, such as `"shm": {"bytes": ..., "free_bytes": ...}`. An
 entry that could not be collected has the key `problem`.
 
-Each check takes its own entry as `fact`, and then all entries as `facts`. It yields *judgements*: a severity, a text,
-and a hint at the remedy.
+Each check takes its own entry as `fact`, and then all entries as `facts`. It yields *judgements*: a severity,
+a text, and a hint at the remedy.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -74,7 +74,7 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
 
 def _system(fact: Facts, _: Facts) -> _Judgements:
     if not fact:
-        return  # an older agent
+        return  # an older agent does not collect this entry
 
     # This maps each kernel feature that does not work to the reason.
     missing = fact["unavailable"]
@@ -156,7 +156,8 @@ def _disk(fact: Facts, _: Facts) -> _Judgements:
     disk = f"{fact['folder']} ({fact['kind'] or 'unknown file system'})"
     speed = f"{fact['write_bytes_s'] / 1e6:.0f} MB/s, fsync {fact['fsync_s'] * 1000:.1f} ms"
     text = f"{disk}: {speed}, {fact['free_bytes'] / _GIB:.3g} GiB free"
-    if fact["free_bytes"] < MIN_FREE_DISK_BYTES:  # too little was written to know its speed
+    # On a nearly full disk, the test has written too little to judge the speed.
+    if fact["free_bytes"] < MIN_FREE_DISK_BYTES:
         yield Severity.WARNING, text, "free disk space, or move runs and checkpoints: --run-dir, checkpoint.dir"
     elif fact["write_bytes_s"] < SLOW_DISK or fact["fsync_s"] > SLOW_SYNC_S:
         yield Severity.WARNING, text, "keep runs and checkpoints on a faster disk: --run-dir, checkpoint.dir"

@@ -67,7 +67,8 @@ def make_folder(runs: Path, name: str, job: str = "") -> RunFolder:
 def _make_runs_folder(runs: Path) -> None:
     """Create the parent of the run directories.
 
-    Scripts write their results to ./runs too, so it follows the umask. Each run's own directory is private.
+    In zrun's state folder, it is private. Elsewhere it follows the umask, because scripts write their results to ./runs
+    too. Each run's own directory is always private.
     """
     private_files.make_folder(runs, mode=0o700 if runs.is_relative_to(state_folder()) else 0o777)
 

@@ -75,14 +75,13 @@ def wanted_ending(state: NodeState) -> Ending | None:
 
 
 def fence_partitioned_node(state: NodeState, why: str, unix: float) -> None:
-    """Fence a partitioned node: kill its workers now, because the job may continue elsewhere."""
+    """Have the ranks of a node that is cut off from the job killed now, because the job may continue elsewhere."""
     record = state.record
     if state.doing in (Doing.IDLE, Doing.FINISHED) or record.partition_reason:
         return
     record.partition_reason = why
-    record.pending_launch_failure = (
-        None  # drop a failure to launch that was being held back, since the partition replaces it
-    )
+    record.pending_launch_failure = None  # the partition is reported instead
+    # If the attempt was already stopping or had failed, the partition is not the cause of its end.
     if state.doing != Doing.STOPPING and record.failed_at is None:
         record.node_failure = Failure(rank=-1, node=state.node, kind=FailureKind.NODE, at=unix, message=why)
 
@@ -99,6 +98,7 @@ def begin_ending(state: NodeState, ending: Ending) -> None:
         # would be over already, and the save would be cut off.
         record.ending_until = min(record.ending_until, state.now + ending.within_s)
     else:
+        # The same kind of stop with as much time or more can only extend the deadline.
         record.ending_until = max(record.ending_until, record.ending_since + ending.within_s)
 
     record.ending = ending
@@ -124,8 +124,8 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
         negotiate_step = drive_common if state.has_peers else drive_single_node
         negotiate_step(state, StopKind.STOP, max(0.0, record.ending_until - state.now), ending.why)
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
-        # If the script's own next save is due soon, the signal waits `hold_s` for it, unless a rank has failed.
-        # `failing=False` leaves out exceptions that are still propagating, which the script may yet catch.
+        # The signal is held back for `hold_s` if the script's own next save is due soon. Now that time is up, or a
+        # rank has failed. `failing=False` leaves out exceptions that the script may yet catch.
         _term(state, living, ending)
 
 
@@ -160,6 +160,7 @@ def _handlers_are_done(state: NodeState) -> bool:
 
 def _is_stuck_in_collective(worker: WorkerRecord, now: float) -> bool:
     heartbeat = worker.heartbeat
+    # On a GPU, the host may have left the collective while the device still waits in it.
     if not heartbeat or not (heartbeat.in_collective or heartbeat.device_stalled):
         return False
     return now >= heartbeat.coll_entered_at + _LEFT_WAITING_S
@@ -172,7 +173,7 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     record.term_signal_sent_at = state.now
     record.kill_at = state.now + grace_s
     # A rank treats SIGTERM as a preemption unless its control block shows that zrun sent it. So first write a request
-    # of the kind END there, which needs no step. `state.pending_actions` lists the actions that the agent is to carry out.
+    # of the kind END there, which needs no step.
     record.stop_proposal = StopProposal(StopKind.END, record.next_sequence(), 0)
     state.pending_actions.append(WriteControlBlocks(record.stop_proposal, grace_s, ending.why))
     state.pending_actions.append(
@@ -182,7 +183,8 @@ def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
 
 def _choose_signal(living: list[WorkerRecord], ending: Ending) -> str:
     """Return the name of the signal that asks the ranks to end."""
-    # A script that saves for itself gets the signal that zrun has received, since its handler may save on that one.
+    # If zrun does the saving, SIGTERM suffices. Otherwise the script gets the signal that zrun has received, such as
+    # SIGUSR1, since its handler may save on that one.
     zrun_saves = all(Flag.STOPS_AT_STEP in worker.flags or worker.stopped_at_step is not None for worker in living)
     signal_name = "TERM" if zrun_saves else ending.signal
     # WARNED means that the scheduler's warning signal has already reached a rank directly.

@@ -62,7 +62,7 @@ def count_visible(listing: Sequence[str], selection: str | None) -> int:
             matches = gpus[int(index[1]) :][:1]  # empty if there is no such index
         else:
             matches = [line for line in listing if entry.startswith(("GPU-", "MIG-")) and f"UUID: {entry}" in line]
-        if len(matches) != 1:
+        if len(matches) != 1:  # the entry is invalid: it names no device, or is a prefix of several
             break
         if matches[0] in selected:
             return 0

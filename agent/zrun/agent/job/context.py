@@ -40,11 +40,10 @@ class Job(ABC):
 
     def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
         self.submitted_spec = spec_from_dict(config.spec)
-        """The spec as it was submitted. `spec` adds the effects of the setup commands."""
         self.config = config
         self.node = node
         self.boot = boot
-        """The id of this incarnation of the agent."""
+        """The id of this start of the agent."""
         self.log = log.bind(job=config.job)
         self.redactor = Redactor(config.secrets.values())
         self.storage = JobStorage(config, node, self.warn)
@@ -91,7 +90,7 @@ class Job(ABC):
         """Feed the rank's new events to the state machine."""
 
     def read_left_over(self) -> None:
-        """Convert the output of earlier attempts that a previous agent, a full disk or a stall has left over."""
+        """Add to the logs any earlier attempt's output that a dead agent, a full disk or a stall has left unread."""
         newest = self.attempt.paths.attempt if self.attempt is not None else None
         drain = partial(drain_leftover_output, self.paths, newest, self.spec, self.warn, lambda: self.redactor)
         self.storage.post(drain)

@@ -71,8 +71,8 @@ class StackActivity:
     """The latest stack samples of one attempt's local ranks. Times are monotonic.
 
     `record` stores the stacks that the agent has taken, and `due` says when to take them again. A sample holds only
-    while the rank stays at the same `place`, its counters of progress. For each report, `is_busy` judges the sample,
-    and `take_new` passes it on to the search for deliberate waits (waiting.py).
+    until the rank makes progress. For each report, `is_busy` judges the sample, and `take_new` passes it on to the
+    search for deliberate waits (waiting.py).
     """
 
     def __init__(self) -> None:
@@ -119,5 +119,5 @@ class StackActivity:
 
 
 def place_of(heartbeat: HeartbeatState) -> tuple[int, int, int]:
-    """A value that changes with any progress."""
+    """Return the rank's counters of progress. While they stay the same, it has not moved."""
     return heartbeat.progress_count, heartbeat.collectives_entered, heartbeat.collectives_finished

@@ -40,7 +40,8 @@ class VariableClocks(Clocks):
         assignments: dict[str, list[str]] = {}
         for text in self._own.texts().values():
             for name, value in _ASSIGNMENT.findall(text):
-                if "-" not in value:  # a difference is a duration
+                # Leave out a difference such as `time.time() - start`, which is a duration and not a reading.
+                if "-" not in value:
                     assignments.setdefault(name, []).append(value)
         return assignments
 
@@ -101,5 +102,5 @@ def names_in_signal_handlers(own: OwnCode) -> set[str]:
 
 
 def _flags_set_in(text: str) -> Counter[str]:
-    """Count, by name, the assignments that may set a flag: all but those of False and None."""
+    """Count, by name, the assignments that may set a flag. `stop = False` and `stop = None` only initialize one."""
     return Counter(name for name, value in _ASSIGNMENT.findall(text) if not value.startswith(("False", "None")))

@@ -32,12 +32,13 @@ def read_training_records(entries: Sequence[Entry], rank: int) -> list[TrainingR
     for entry in entries:
         if entry["event"] == "training" and entry["rank"] == rank:
             call = Call(**entry["call"])
+            # A restarted script makes the same call again, under the same id. Its newest arguments count.
             if entry["id"] not in trainings:
                 trainings[entry["id"]] = TrainingRecord(entry["id"], call, started_from=call.requested)
             trainings[entry["id"]].call = call
             trainings[entry["id"]].settings |= call.settings
         elif (training := trainings.get(entry.get("id", ""))) is None:
-            continue
+            continue  # the entry is about no training, or about one that another rank leads
         elif entry["event"] == "settings":
             training.settings |= entry["settings"]
         elif entry["event"] == "trained":

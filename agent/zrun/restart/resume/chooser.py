@@ -51,7 +51,14 @@ class Lack(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """Something that a training could resume from. Its `defect` and its `seal` are known once it is inspected."""
+    """Something that a training could resume from. Its `defect` and its `seal` are known once it is inspected.
+
+    A checkpoint can fall short in three ways, from mild to severe:
+
+        lacks    the trained state is whole, but the resume is not exact, as without the random generators
+        lossy    it loads, but omits tensors that have changed, or may have been saved in the middle of a step
+        defect   it is incomplete or damaged, as after a crash during its write
+    """
 
     path: Path
     step: int
@@ -59,7 +66,6 @@ class Candidate:
     attempt: int = 0
     lacks: Lack = Lack.NOTHING
     lossy: bool = False
-    """The checkpoint omits tensors that have changed, or may have been saved in the middle of a step."""
     defect: str | None = None
     seal: Seal | None = None
 
@@ -128,7 +134,7 @@ def _choose_between(state: Candidate, checkpoint: Candidate) -> tuple[Candidate,
 
 
 def lead_needed(checkpoint: Candidate) -> int | None:
-    """Return how many steps zrun's state may be behind and still be preferred, or None if it always is."""
+    """Return the lead in steps over zrun's state that the checkpoint must exceed to win, or None if it never wins."""
     if checkpoint.lossy:
         return None
     return FEW_STEPS if checkpoint.lacks else 0
@@ -169,7 +175,7 @@ def inspect_candidate(find_defect: DefectCheck, candidate: Candidate) -> Candida
 
 
 def inspected_for_resume(find_defect: DefectCheck, candidate: Candidate) -> Candidate:
-    """Like `inspect_candidate`, but raises UnreadableError."""
+    """Like `inspect_candidate`, but raises UnreadableError if the storage fails."""
     return reads.read_or_fail_attempt(candidate.path, partial(inspect_candidate, find_defect, candidate))
 
 

@@ -75,8 +75,9 @@ class _AgreedSource:
 def await_set_ups(world_size: int) -> None:
     """Wait for all ranks to finish their set-up, if zrun may have renamed the output folder for it. Collective.
 
-    zrun does that for a script that refuses to start while its folder exists. Creating FrameworkCheckpoints moves the
-    files back, so call this first, unless the framework has just synchronized its ranks, as Lightning has.
+    zrun renames it for a script that refuses to start while its folder exists. Creating FrameworkCheckpoints moves the
+    files back, and a rank that is still in its set-up would then refuse. So call this first, unless the framework has
+    just synchronized its ranks, as Lightning has.
     """
     if retries.follows_refusal(env.get(env.RESTART_CAUSE)):
         # The exchange serves only as a barrier.
@@ -126,7 +127,7 @@ def choose_source(
         choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
     if choice is None:
         choice = _AgreedSource(None)
-    # Without a checkpoint, this reports any that an earlier attempt has written and that now goes unused.
+    # If no checkpoint was chosen although an earlier attempt has written one, this reports that it goes unused.
     checkpoints.resume_from(choice.checkpoint, unshared=choice.unshared)
     if choice.checkpoint is not None:
         return ResumeSource(checkpoint=choice.checkpoint["path"], is_of_job=True)

@@ -3,8 +3,8 @@
 The *tracker* records the script's saves and loads, so that zrun can tell whether a restart has resumed. It learns of
 most files through audit events. This module wraps `torch.save`, safetensors and `dcp.async_save` to report the rest.
 
-While the tracker is paused, it ignores file events. `hooks.current()` then returns None, but `hooks.installed_tracker()` still
-returns the tracker.
+While the tracker is paused, it ignores file events. `hooks.current()` then returns None, unlike
+`hooks.installed_tracker()`.
 """
 
 import os
@@ -47,11 +47,12 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
     """Observe a call of `dcp.async_save`, which runs at the `yield`, and tell the tracker when its save ends."""
     place = kwargs.get("checkpoint_id") or getattr(kwargs.get("storage_writer"), "path", None)
     folder = real_path(place)
+    # Only a save to a local path is recorded. Any other, as to s3://bucket/run, runs unobserved.
     if not tracker.is_tracking_thread or folder is None or "://" in str(place):
         return
     with tracker.paused():
         save = tracker.recorder.begin_async_save(folder)
-    if save is None:
+    if save is None:  # the recorder does not follow this save, as before the first step
         return
 
     def on_done(future: Any) -> None:

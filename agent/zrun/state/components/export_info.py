@@ -27,7 +27,8 @@ def describe_models(models: Mapping[str, nn.Module]) -> dict[str, Any]:
     values = {}
     for component, model in models.items():
         info: dict[str, Any] = {}
-        with suppress(Exception):  # a config that cannot be serialized must not stop training
+        # A config that cannot be serialized must not stop training. The description then lacks the remaining keys.
+        with suppress(Exception):
             index = index_module(model)
             if shared := shared_modules(index):
                 info["shared"] = shared

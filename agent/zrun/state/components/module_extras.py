@@ -34,6 +34,7 @@ class ModuleExtras:
         if key not in source.values:
             return []
 
+        # The current buffers by their saved names. They help to choose the device for each saved one.
         live = {f"{key}/{name}": table.get(attribute) for name, (table, attribute) in model.non_persistent.items()}
         buffers = decode(
             source.values[key], lambda name: placement.read(source, name, live.get(name), default=model.device)
@@ -47,7 +48,7 @@ class ModuleExtras:
 def _flags_to_restore(component: str, model: ModuleIndex, source: CheckpointReader) -> dict[str, bool]:
     """Return the `training` flag of the submodules that get their saved one."""
     in_eval = set(source.values[f"eval/{component}"])
-    if _interrupted(source):
+    if _interrupted(source):  # the same training continues, so every submodule gets its saved mode
         return {name: name not in in_eval for name in training_flags(model)}
 
     # The checkpoint is from a finished training, or from another job.

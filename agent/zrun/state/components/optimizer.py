@@ -118,7 +118,7 @@ class OptimizerState:
         tensors: dict[str, torch.Tensor] = {}
         path = f"{self.name}/{name}"
         values[path] = encode(plain_entry(state), path, tensors)
-        # A plain tensor in the state of a sharded parameter may differ between ranks.
+        # A plain tensor in the state of a sharded parameter may differ between ranks, so each rank saves its OWN.
         copies = Replication.OWN if is_sharded(parameter) else self._copies(name)
         for key, tensor in tensors.items():
             shards.append(make_shard(key, tensor, copies))
@@ -196,6 +196,7 @@ class OptimizerState:
         source = loading.source
         name = self._name(parameter)
         key = f"{self.name}/{name}"
+        # A parameter that has never had a gradient, such as a frozen one, normally has no saved state.
         if source.values.get(key) is None or name in loading.skipped_parameters:
             return None
         require_portable(source, key)
@@ -259,6 +260,7 @@ def is_paged(optimizer: Optimizer) -> bool:
 def _find_paged(optimizer: Optimizer) -> Any:
     # A wrapper such as Lookahead holds the real optimizer in an attribute. `with_nested` lists both.
     for candidate in with_nested({"": local_optimizer(optimizer)}).values():
+        # It must have bitsandbytes' flag and method, and own the very state that zrun saves and loads.
         if (
             vars(candidate).get("is_paged")
             and hasattr(candidate, "init_state")

@@ -21,12 +21,16 @@ class ShardedDataset:
         if any(length < 0 for length in self.lengths):
             raise UsageError("shards() returned a negative shard length")
         self._first = [0, *accumulate(self.lengths)]
+        """The first index of each shard, and then the total. The lengths [3, 2] give [0, 3, 5]."""
 
     def __len__(self) -> int:
         return self._first[-1]
 
     def read_samples(self, indices: list[int]) -> Iterator[Any]:
-        """Yield the samples in order, with one `read` for each run of consecutive indices in a shard."""
+        """Yield the samples in order, with one `read` for each run of consecutive indices in a shard.
+
+        With shards of 3 and 2 samples, the indices [1, 2, 3] take `read(0, 1, 2)` and `read(1, 0, 1)`.
+        """
         start = 0
         while start < len(indices):
             shard = bisect_right(self._first, indices[start]) - 1

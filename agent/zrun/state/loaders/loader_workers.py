@@ -36,7 +36,7 @@ class TrainingWorkers:
         self.loader = loader
         follower = get_follower() if loader.num_workers else None
         self._followed = None if follower is None else follower.follow(loader)
-        """What the workers have reported with their batches, as the process's one follower has collected it."""
+        """The generators' states that the workers have reported with their batches, or None if none are collected."""
         self._in_epoch = False
         self._loaded_plan: SkipPlan | None = None
         """The restored "position" and "inside" mark, from `restore` until `plan`."""
@@ -62,14 +62,15 @@ class TrainingWorkers:
         first_pass.pool.collect()
         state = basic_state(self.loader, followed)
         # A pass has an origin only if persistent workers were running before it. A resume must then start them too.
-        # A pool has `failed` if a worker has reported that its generators cannot be restored.
         if first_pass.origin is not None:
             state["running"] = True
+            # The pool has `failed` if a worker has reported that its generators cannot be restored.
             state["origin"] = (
                 None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.used_generator_names)
             )
 
-        # Batches are skipped by their indices, which a stream lacks. Nor may the workers have begun another pass since.
+        # Skipping needs workers that are still in this pass, and batches with indices, which a stream lacks.
+        # Otherwise there is no "inside" mark, and `plan` will return False.
         if first_pass.pool.current_pass is first_pass and not first_pass.pool.is_stream:
             state["position"] = position
             state["inside"] = pack_mark(first_pass.mark_before(position), followed.used_generator_names)

@@ -19,7 +19,7 @@ MAX_INTERVAL_STEPS: Final = 10_000
 _EARLY_PACE: Final = 0.1
 """The share of the time that snapshots may take while the opening balance lasts."""
 _EARLY_LOSS: Final = 0.25
-"""While the balance lasts, the interval is at most this share of the steps done, as far as `_EARLY_PACE` allows."""
+"""While the balance lasts, the interval is at most this share of the steps done, so an early fault loses little."""
 _BUSY_SHARE: Final = 0.5
 """Snapshots that are copied while the next step runs may be under way for this share of the time."""
 
@@ -66,7 +66,8 @@ class SnapshotAccount:
         # The interval is at most the steps done so far, so that a slow early snapshot is soon measured again.
         steps = round(min(budget_interval, early_interval, steps_done, MAX_INTERVAL_STEPS))
 
-        # An overlapped snapshot's cost is measured by comparing the two steps after it, so both must pass first.
+        # An *overlapped* snapshot is copied while the next step runs, and takes `overlapped_s` to complete. Its cost is
+        # measured by comparing the two steps after it, so the interval is at least 2.
         if measured.overlapped_s:
             overlap_interval = math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s)
             steps = max(steps, 2, min(overlap_interval, steps_done))

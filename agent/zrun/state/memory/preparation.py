@@ -26,7 +26,8 @@ class SlotPreparation:
     """One thread works on the slot that is written next. It allocates the pages, and then pins them if asked to.
 
     Both happen in pieces and leave the slot's content alone. So the thread can stop at any time, and a later one
-    continues its work. `Slot.reserve` allocates whatever is missing, and a piece that is not pinned is only slower.
+    continues its work. At the snapshot, `Slot.reserve` allocates whatever is missing. A piece that is not pinned
+    (page-locked) still works, but the copy from the GPU into it is slower.
 
     Call `cancel_and_wait` before a slot is written, resized or freed.
     """
@@ -42,7 +43,7 @@ class SlotPreparation:
     @property
     def state(self) -> SlotState:
         if self._thread is None or not self._thread.is_alive():
-            return SlotState.READY
+            return SlotState.READY  # also after a cancelled or failed preparation, since there is nothing to wait for
         return self._state
 
     def start(self, slot: Slot, pin_for: torch.device | None = None) -> None:

@@ -49,8 +49,8 @@ class Cache:
     Nothing is skipped or deleted if the job sets `checkpoint.dir` or `checkpoint.keep`, or is rolled back. No method is
     collective.
 
-    The order of calls is `connect`, `training_begins`, then `check_disk_room` before and `save_ended` after each timed save, and
-    at last `training_ended`.
+    The order of calls is `connect`, `training_begins`, then `check_disk_room` before and `save_ended` after each timed
+    save, and at last `training_ended`.
     """
 
     def __init__(self, context: RankContext, saver: StateSaver) -> None:
@@ -100,7 +100,7 @@ class Cache:
 
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
-        # Register the cache as space that can be freed: `_give_way` is called if the script's write finds none.
+        # Register the cache as space that can be freed if a write of the script finds the disk full.
         room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
         if self._context.rank != 0:
             return
@@ -109,11 +109,14 @@ class Cache:
         self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
     def _check_room(self, disk: space.Room) -> None:
-        """Take a new measurement, and warn if it rules out timed checkpoints. `disk.needed_bytes` is the size of one."""
+        """Store a measurement, and warn if it rules out timed checkpoints. `disk.needed_bytes` is the size of one."""
         self._checkpoint_bytes = disk.needed_bytes
         self._has_free_space = disk.fits(self._needed_copies)
         if not self.check_disk_room():
-            lack = f"has {format_size(disk.free_disk_bytes)} free and needs {format_size(disk.needed_bytes * self._needed_copies)}"
+            lack = (
+                f"has {format_size(disk.free_disk_bytes)} free "
+                f"and needs {format_size(disk.needed_bytes * self._needed_copies)}"
+            )
             self._context.warn(
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
@@ -123,9 +126,9 @@ class Cache:
     def counts_other_saves(self) -> bool:
         """Whether zrun may skip a timed checkpoint because the framework has saved recently.
 
-        It may not if the user has set the interval, or before zrun's first checkpoint after --fresh.
+        It may if the checkpoints are a cache in a directory that all nodes see, zrun has written one since any --fresh,
+        and the user has left the interval to zrun.
         """
-        # The checkpoints are `unshared` if the nodes do not see the same directory.
         is_shared = not self._saver.checkpoints.unshared
         return (
             self._enabled and is_shared and not self._is_fresh_and_unsaved and not sets_interval(self._context.settings)
@@ -151,6 +154,7 @@ class Cache:
             return
         training_continues = not training_of(self._context).stop_handler.requested()
         had_room = self._has_free_space and not self.was_full
+        # The save shows a checkpoint's real size. A warning is of use only if more saves follow, and the lack is new.
         if training_continues and had_room and outcome.saved is not None:
             self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
 
@@ -191,6 +195,7 @@ class Cache:
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
                     self._contents.delete(self._last_save())
+            # The agent deletes the rest if the job succeeds.
             with self._guard:
                 disposable = [checkpoint.step for checkpoint in self._contents.find(Occasion.JOB_SUCCEEDED)]
 

@@ -46,7 +46,7 @@ class FullDisk:
     def check_again(self, checkpoint_bytes: int, copies: int) -> None:
         """Read the other ranks' reports, and clear them if there is now room for that many `copies` of a checkpoint."""
         if self._tracker is not None and self._tracker.ledger.is_written:
-            with suppress(OSError):
+            with suppress(OSError):  # if the ledger cannot be read, the last known report stands
                 self.report = _find_full_disk(self._tracker.ledger.read())
         if self.report is None:
             return

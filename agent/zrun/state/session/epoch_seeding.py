@@ -26,7 +26,7 @@ class EpochSeeding:
     def __init__(self, context: RankContext) -> None:
         self._context = context
         self.script_seeds = GlobalSeeds(0, 0, 0)
-        """Represents the script's own seeding. Each epoch's seeds are derived from it."""
+        """Follows from the script's seeding, such as `torch.manual_seed(42)`. Each epoch's seeds derive from it."""
         self._script_rng: GlobalStates | None = None
         """With `rng: stream`, the states to which the generators return after the current read."""
 

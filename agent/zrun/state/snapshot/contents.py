@@ -3,8 +3,8 @@
 A *mirror* is another node's copy of a slot. `RankSnapshot` reads the shards of either from these keys of its header:
 
     blocks, spans    the metadata of each shard that the slot stores, and its (start, end, digest)
-    absent           in a mirror, the indices of the blocks that were left out
-    equal_on         (ranks, indices) for blocks that ranks on other hosts have too
+    absent           in a mirror, the indices of the shards whose bytes were left out
+    equal_on         (ranks, indices) for shards that ranks on other nodes have too
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,6 @@ class SnapshotKey(NamedTuple):
 
     @property
     def newest_first_key(self) -> tuple[int, int]:
-        """Sorts the newest step first."""
         return -self.step, -self.attempt
 
 
@@ -70,7 +69,7 @@ class StoredShard(NamedTuple):
 
 @dataclass(frozen=True)
 class RankSnapshot:
-    """The content of one slot, or all shards of a rank. Those may span several slots, and have no `file` or `seal`."""
+    """A rank's shards at one step. If they were gathered from several slots, `file` and `seal` are empty."""
 
     header: SlotHeader
     shards: list[StoredShard]

@@ -14,7 +14,7 @@ from zrun.watch.collectives.group_timeouts import GroupTimeouts
 from zrun.watch.rank.context import RankContext
 
 _RECHECK_S: Final = 2.0
-"""A script can change a timeout or replace a group without changing the number of groups."""
+"""How often the groups are checked while their number is unchanged. A script can replace one, or change its timeout."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:

@@ -71,7 +71,7 @@ def describe_death(errors: list[BaseException]) -> str:
 def _describe_from_exit_code() -> str:
     """Wait briefly for a worker to show a failing exit code, and word that as torch does. Return "" if none does."""
     children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
-    workers = [child for child in list(children) if child.daemon]
+    workers = [child for child in list(children) if child.daemon]  # torch starts its workers as daemons
     until = time.monotonic() + _REAPED_S
     while workers and time.monotonic() < until:
         for worker in workers:

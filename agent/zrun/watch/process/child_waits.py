@@ -41,6 +41,7 @@ def awaits_rank() -> bool:
             continue
         with suppress(KeyError, ValueError):  # the call has returned, and the process may be closed
             awaited = frame.f_locals["self"]
+            # torch's ProcessContext waits for several processes, and a Process or a Popen for one.
             pids += awaited.pids() if _call_of(frame) == _TORCH_JOIN else [awaited.pid]
 
     folder = Path(env.get(env.SPOOL_DIR))

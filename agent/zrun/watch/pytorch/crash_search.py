@@ -51,12 +51,13 @@ def find_crashing_sample(worker: LoaderWorker, indices: list[int], prepare: Call
     """Return the sample at which a new process ends as the worker did. That process first calls `prepare`."""
     # Shared memory with one byte per sample, in which the child's progress outlives its crash.
     with mmap.mmap(-1, len(indices)) as begun:
-        # It is no worker of a DataLoader, because torch would raise its death in the main thread.
+        # A plain fork is used. If the child were a DataLoader's worker, torch would raise its death in the rank.
         pid = os.fork()
         if pid == 0:
             _read_again(worker, indices, begun, prepare)
         exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         position = begun.rfind(b"\1")
+    # Another exit code means that the crash did not recur. With no sample begun, the set-up has crashed.
     return indices[position] if exit_code == worker.process.exitcode and position >= 0 else None
 
 
@@ -79,7 +80,7 @@ def _read_again(worker: LoaderWorker, indices: list[int], begun: mmap.mmap, prep
         fetcher = _utils.fetch._MapDatasetFetcher(worker.info.dataset, worker.is_batched, worker.collate_fn, False)  # noqa: SLF001
         for position, index in enumerate(indices):
             begun[position] = 1
-            with suppress(Exception):
+            with suppress(Exception):  # only a sample that ends the process is sought
                 fetcher.fetch([index] if worker.is_batched else index)  # type: ignore[no-untyped-call]
     finally:
         os._exit(0)

@@ -54,7 +54,7 @@ class DeadWorkers:
                 self._passes[iterator] = record
 
     def set_up_worker(self) -> Observation:
-        """In a worker: put faulthandler in front of the handlers that torch installs, which still run afterwards."""
+        """Surround torch's installation of a worker's signal handlers, so that faulthandler runs before them."""
         if self._stacks_file is not None:
             faulthandler.disable()
             # torch installs its handlers at this point.
@@ -113,7 +113,7 @@ class DeadWorkers:
     def _examine(self, workers: list[LoaderWorker], error: BaseException) -> None:
         """Mark the error with the stack of the crashed worker that has the oldest request, and with its bad sample."""
         crashed = [worker for worker in workers if worker.has_crashed]
-        if not crashed:
+        if not crashed:  # a worker that was killed from outside, as by the OOM killer, points at no sample
             return
         worker = min(crashed, key=lambda candidate: min(candidate.undelivered_batches, default=0))
 
@@ -125,7 +125,7 @@ class DeadWorkers:
         if not indices or samples.sample_of(error) is not None:
             return
         index = find_crashing_sample(worker, indices, prepare=self._write_stack_at_crash)
-        if index is None:
+        if index is None:  # the crash did not recur, so the report names no sample
             return
 
         # The search has crashed too, and has written a stack that is certain to be of this sample. The earlier stack

@@ -35,13 +35,14 @@ class _Pass:
     shares: dict[int, list[NamedBatch]] = field(default_factory=dict)
     """This rank's batches in the last two rounds, by the round's index. The dispatcher is one round ahead."""
     name: str = ""
+    """The name of the pass in the record of batches. It is empty until the first round is handed out."""
 
 
 class DispatchNamer:
     """Follows the passes of the DataLoaderDispatchers.
 
     In a round, `fetch` collects the names of rank 0's reads, `describe` attaches them, and `fetch` takes each rank's
-    share of them out again. `iterate` shows that share once the script receives the round.
+    share of them out again. Once the script receives the round, `iterate` publishes that share as the current batch.
     """
 
     def __init__(self, observers: Observers) -> None:
@@ -53,7 +54,6 @@ class DispatchNamer:
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Wrap the dispatcher's `__iter__`. `_advancing` tells `fetch` which pass it is being called for."""
         batches = original(loader)
-        # `session_sets_batch_ids` means that a Session gives the batches their ids.
         if self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             yield from batches
             return
@@ -67,7 +67,7 @@ class DispatchNamer:
             self._advancing = current
 
     def _hand_out(self, loader: Any, current: _Pass, count: int) -> None:
-        """Show and record this rank's share of the round that the script receives now, after `count` earlier ones."""
+        """Publish and record this rank's share of the round that the script receives, after `count` earlier ones."""
         if not self._observers.training.in_training_thread():
             return
         if not current.name:
@@ -76,11 +76,11 @@ class DispatchNamer:
         # After a resume, the dispatcher fetches its first `skip_batches` rounds without yielding them.
         share = current.shares.get(loader.skip_batches + count, [])
         is_evaluation = not torch.is_grad_enabled() or self._rank.phase()[0] is Phase.EVAL
-        # While `is_replaying_batches`, a resume reads batches only to return the loader to its position.
+        # A resume replays batches only to return the loader to its position, and does not train on them.
         self._received.add(share, current.name, training=not (is_evaluation or self._rank.is_replaying_batches))
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:
-        """Surround `_fetch_batches`, which runs at the `yield`. The names of its reads collect in `diverted_batches`."""
+        """Surround `_fetch_batches`, which runs at the `yield`. Meanwhile, `diverted_batches` collects its reads."""
         current = self._advancing
         if current is None or self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             return
@@ -120,7 +120,10 @@ def _first_description(structure: Any) -> Any:
 
 
 def _share_of(loader: Any, description: Any) -> list[NamedBatch]:
-    """Return this rank's batch of a round. If the round is cut up in another way, return all of its batches."""
+    """Return this rank's batch of a round.
+
+    If the slices may differ from the batches that were read, as in an epoch's short last round, return all batches.
+    """
     names = getattr(description, _NAMES, [])
     ranks = loader.state.num_processes
     if len(names) == ranks:

@@ -28,17 +28,17 @@ _FETCHERS: Final = tuple(f"{package}.loops.fetchers" for package in _LIGHTNING)
 
 
 class ReadAhead:
-    """Follows one pass over a loader, and works out from the pattern of its reads how far they are `prefetch_depth`.
+    """Follows one pass over a loader, and works out its `prefetch_depth`: by how many batches the reads are ahead.
 
     A *burst* is a run of reads with no computation between them. A prefetcher that is ahead by n batches shows as a
     first burst of n + 1 reads, followed by single reads.
 
     For example, by the lengths of the bursts:
 
-        1, 1, 1    ahead = 0    an ordinary loop
-        2, 1, 1    ahead = 1    a prefetcher, whose read of batch 3 hands out batch 2
-        2, 2, 2    ahead = 0    two micro-batches in each step
-        9, 1, 1    ahead = 0    too many for a prefetcher, so the script has skipped batches
+        1, 1, 1    depth 0    an ordinary loop
+        2, 1, 1    depth 1    a prefetcher, whose read of batch 3 hands out batch 2
+        2, 2, 2    depth 0    two micro-batches in each step
+        9, 1, 1    depth 0    too many for a prefetcher, so the script has skipped batches
     """
 
     def __init__(self, name: str) -> None:
@@ -57,8 +57,8 @@ class ReadAhead:
     def record_read(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
         """Count a read, and return the batches that it gives to the script.
 
-        `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates, so
-        a read with the same value as the previous one belongs to the same burst.
+        `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates,
+        so a read with the same value as the previous one belongs to the same burst.
         """
         if self.batches_to_skip:
             self.batches_to_skip -= 1
@@ -109,7 +109,7 @@ def learn_from_caller(reader: ReadAhead) -> None:
             break
         frame = frame.f_back
     else:
-        return
+        return  # no caller was found, so the bursts will decide
 
     caller = (module, frame.f_code.co_name)
     if _is_plain_loop(frame):

@@ -12,9 +12,10 @@ from zrun.watch.steps.training import StepSource, training_of
 class FrameworkSteps:
     """Passes a framework's events to the Training, in the job's step numbers.
 
-    Each training of a script counts from 0, but the job's count goes on. Under a Session, the methods do nothing.
+    `Training` is the rank's one step counter. A Session counts the steps itself, and these events then count none.
 
-    If a first training has taken 100 steps, step 1 of the second is the job's step 101. The adapter calls:
+    A framework counts from 0 in each `train()` or `fit()`, but the job's count goes on. If a first call has taken 100
+    steps, step 1 of the second is the job's step 101. The adapter calls:
 
         on_train_begin
           on_step_begin, on_batches_read    before a step computes; either may begin it
@@ -56,7 +57,7 @@ class FrameworkSteps:
 
     def on_step_begin(self, step: int) -> None:
         """Begin `step`, or another micro-batch of it."""
-        # None stands for "a step begins": the listeners learn that the weights will change, but of no optimizer.
+        # Tell the listeners that the weights will change. The argument is the optimizer, which is not known here.
         self._training.before_update(None)
         if not self._is_source:
             return
@@ -67,7 +68,7 @@ class FrameworkSteps:
             self._training.begin_step(step + self._offset, began_at=time.monotonic())
 
     def on_batches_read(self, step: int) -> None:
-        """Begin `step`, unless the read of its batches has just done that."""
+        """Begin `step`, unless `on_step_begin` has already done so before the batches were read."""
         if self._is_source and step == self._begun_step:
             self._rank.report_progress()
         else:

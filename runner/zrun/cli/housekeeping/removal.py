@@ -32,7 +32,7 @@ _NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The plan for deleting one run. `paths` has each folder after its contents. `kept_path_reasons` says why a path stays."""
+    """The plan for deleting one run. `paths` lists what to delete, with each folder after its contents."""
 
     folder: RunFolder
     paths: list[Path]
@@ -54,7 +54,7 @@ class Removal:
                 else:
                     path.unlink(missing_ok=True)
             except OSError as error:
-                # After an error, a folder that is not empty is no news.
+                # A file that could not be deleted makes all its parents fail as not empty. Report only the file.
                 if not errors or error.errno != errno.ENOTEMPTY:
                     errors.append(f"{path}: {error.strerror}")
         return errors
@@ -71,7 +71,8 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
     if is_supervised(folder) or (not final and coordinator_responds(folder)):
         return "it is still running"
 
-    # `unfinished` overrides a Slurm job that may still continue the run, but not one for which the run is reserved.
+    # A Slurm job that has the run to itself, as while it is queued, always blocks the deletion. One that only may
+    # continue the run, as when Slurm does not answer, blocks it unless `unfinished` is set.
     standing = slurm_queue.look_up(folder)
     if standing is not None and (standing.excludes_other_jobs or (standing.may_continue_run and not unfinished)):
         return f"it is live ({standing.describe()})"
@@ -94,6 +95,7 @@ def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
     paths = list(_walk(folder.root, spared))  # also fills `spared`
+    # A spared path needs its parent folders, and the files by which commands find the run.
     staying = {parent for path in spared for parent in path.parents}
     if spared:
         staying.update(_identifying_files(folder))

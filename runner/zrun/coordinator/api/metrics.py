@@ -5,8 +5,7 @@ Labels avoid the names `job` and `instance`, which Prometheus assigns. See deplo
 alerts.
 
 Each function below `Metrics` declares a group of metrics, fills them, and yields them. Collections are copied with
-`list` because the main thread goes on changing them. A `NodeEntry` holds a node's latest report, which arrived at the
-time `reported_at_machine_time`.
+`list` because the main thread goes on changing them. A `NodeEntry` holds a node's latest report.
 """
 
 import contextlib
@@ -104,6 +103,7 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
         no_progress.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
+        # `completed=0` leaves out the ranks' live step, so only the steps in the job's state count.
         share = goodput(job.state, now, completed=0, standstill=standstill, saves=job.chart_series.save_time.seconds)
         if share is not None:
             goodput_ratio.add_metric([job.id], share)
@@ -189,8 +189,9 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
     for node_entry in nodes:
         if not node_entry.connected and now - node_entry.reported_at_machine_time > FORGET_AFTER_S:
             continue
+        # A Kubernetes pod has the label WORKLOAD. It ends with its job, which is no reason for an alert.
         if not node_entry.connected and node_entry.report is not None and WORKLOAD in node_entry.report.labels:
-            continue  # pods end with their job, which is no reason for an alert
+            continue
 
         up.add_metric([node_entry.node], node_entry.connected)
         heard.add_metric([node_entry.node], max(0.0, now - node_entry.reported_at_machine_time))
@@ -250,7 +251,6 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
     for node_entry in list(cluster.node_table.nodes.values()):
         if not node_entry.connected and now - node_entry.reported_at_machine_time > FORGET_AFTER_S:
             continue
-        # `quarantine_reason` returns the reason for the node's quarantine, or "".
         quarantined.add_metric([node_entry.node], bool(cluster.node_registry.quarantine_reason(node_entry.node, now)))
         problem.add_metric([node_entry.node], bool(node_entry.vitals.hardware_problem))
         gpus = node_entry.vitals.gpu_readings if node_entry.connected else ()
@@ -271,7 +271,7 @@ def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]
     summaries: dict[str, RowSummary] = {}
     for job, job_report in report.jobs.items():
         if live.get(job) == job_report.attempt:
-            with contextlib.suppress(ValueError):  # rows from an incompatible agent
+            with contextlib.suppress(ValueError):  # the ranks of an incompatible agent get no series
                 if (summary := summarize_worst_values(job_report.rows)) is not None:
                     summaries[job] = summary
     return summaries

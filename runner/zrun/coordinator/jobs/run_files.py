@@ -97,7 +97,7 @@ class RunFiles:
         for line in lines[stored_lines:]:
             text = json.dumps(self._redactor.value(line), ensure_ascii=False, default=str)
             self._file_writer.append_line(self.folder.root, self.folder.events, text)
-        if stored_lines >= len(lines):
+        if stored_lines >= len(lines):  # the earlier coordinator has dealt with this event, and so with its incidents
             return
 
         for action in actions:
@@ -239,6 +239,7 @@ def _find_last_event(path: Path) -> tuple[int, int]:
     last_number = count = 0
     for line in read_backwards(path):
         number = line.get("n", line.get("because"))
+        # Remarks are not journaled. A replay does not produce them, so they do not count.
         if "remark" in line or not isinstance(number, int):
             continue
         if last_number and number != last_number:

@@ -100,5 +100,5 @@ def _indented(value: Any) -> bytes:
     """Encode indented JSON with few allocations: a verdict with 100 incidents has 10,000 strings."""
     try:
         return msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2) + b"\n"
-    except UnicodeEncodeError:
+    except UnicodeEncodeError:  # msgspec rejects surrogates, as from a file name that is not UTF-8
         return json_bytes(value)

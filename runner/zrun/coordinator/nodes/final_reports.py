@@ -58,6 +58,7 @@ def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
         if report is None:
             return []
 
+        # Only the job's part of the report was stored. The serials, the vitals and the time are placeholders.
         reports.append(
             NodeReport(
                 assignment.node,
@@ -83,6 +84,7 @@ def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: 
     for report in reports:
         table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence_clock.now, now)
         table.nodes[report.node].replace_report(report)
+        # The cluster's own entry gets a copy only for display, so that the status shows how the ranks have ended.
         if (node_entry := cluster.node_table.nodes.get(report.node)) is not None:
             node_entry.store_report(job.id, report.jobs[job.id])
 

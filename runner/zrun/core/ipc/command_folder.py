@@ -162,9 +162,10 @@ class CommandFolder:
 
     @classmethod
     def from_env(cls) -> "CommandFolder | None":
-        """Return the folder of the command above this process, unless that has ended or is on another machine.
+        """Return the folder of the command above this process, or None.
 
-        Anyone may then create a folder of that name, so it counts only if it is this user's alone.
+        The variable outlives the folder if the command has ended, or is on another machine. Anyone could then create a
+        folder of that name, so it counts only if it is this user's alone.
         """
         path = env.get(env.COMMAND_DIR)
         if not (path and os.path.lexists(path)):
@@ -231,10 +232,9 @@ class CommandFolder:
             (self.path / "dispatched").unlink()
         return is_expected
 
-    # The takeover processes, listed in running/. Whoever gets a signal that should stop their jobs calls `relay_signal`.
+    # The takeover processes, listed in running/ so that signals can be passed on to them
 
     def register_takeover(self, pid: int) -> None:
-        """List a takeover process as running."""
         if stat := procfs.read_stat(pid):
             (self.path / "running" / f"{pid}-{stat.started}").touch()
 
@@ -277,7 +277,7 @@ class CommandFolder:
             pass  # a full disk must not keep a signal from the job
         return True
 
-    # The file `requested_exit_status`. If a job is stopped or preempted, its takeover process asks the host to end the command.
+    # The file `ended`. If a job is stopped or preempted, its takeover process asks the host to end the command.
 
     def request_exit(self, status: int) -> None:
         """Ask the host to end the command with this exit status. The first request counts."""
@@ -285,7 +285,7 @@ class CommandFolder:
             atomic_files.create_exclusive(self.path / "ended", str(int(status)).encode())
 
     def requested_exit_status(self) -> int | None:
-        """Return the exit status that `request_exit` has asked for, or None. The command itself may still be running."""
+        """Return the status that `request_exit` has asked for, or None. The command itself may still be running."""
         status = procfs.read_or_empty(self.path / "ended")
         return int(status) if status else None
 

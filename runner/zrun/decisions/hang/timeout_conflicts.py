@@ -103,8 +103,8 @@ def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
 
 
 def _should_warn(watchdog: Watchdog, limit: Limit) -> bool:
-    """Return whether to warn about a limit. Known step limits and explicit limits count; defaults do not."""
+    """Return whether to warn about a limit: one that the user has set, except the set-up's, or a known step limit."""
     explicit_names = {name.removeprefix("phases.") for name, _ in _explicit_timeouts(watchdog)} - {"setup", "patience"}
-    # Until steps have been timed, the step limit is only a stand-in, whose `source` begins in another way.
+    # The step limit is known once it is learned or set in the job file. Until then, it is only a provisional value.
     is_known_step_limit = limit.name == "step" and limit.source.startswith(("learned:", "watchdog."))
     return limit.name in explicit_names or is_known_step_limit

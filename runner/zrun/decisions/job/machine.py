@@ -147,6 +147,7 @@ class JobMachine:
         _fire_timers(context)
         _advance(context)
 
+        # Spares are the nodes that stand by to replace a failed one. They are not chosen anew at every routine report.
         are_spares_current = is_routine_report and (job.stage, job.attempt) == stage_and_attempt
         if not are_spares_current:
             _update_spares(job)
@@ -186,7 +187,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
                 grow(context, event.step)
         case ScriptSaved():
             handle_script_save(context, event)
-            # Growing needs a final save, and only a script that `obeys` saves when zrun asks.
+            # Growing needs one more save before the restart. `obeys` says that the script saves when zrun asks.
             if event.attempt == context.job.attempt and event.save.obeys:
                 grow(context, event.save.step)
         case CheckpointsPruned():
@@ -308,7 +309,7 @@ def _fire_timers(context: EventContext) -> None:
 
 
 def _handle_timer(context: EventContext, name: str) -> None:
-    """Act on a timer that has fired. Others, such as the backoff, only hold `_advance` back while they are set."""
+    """Act on a timer that has fired. One without a branch here, such as the backoff, only delays `_advance`."""
     if name == silence.RECONNECT:
         silence.end_reconnect_grace(context)
         for node in nodes.members(context.job):

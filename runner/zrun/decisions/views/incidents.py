@@ -54,6 +54,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     verdict = incident.verdict
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
+    # The step, batch and line come from the hang report only if it is about the rank at fault.
     hang_report = _relevant_hang_report(incident)
 
     node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
@@ -81,7 +82,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     elif suspected is not None:
         ranks = list(suspected.ranks)
         because = list(suspected.because)
-        if ranks and not suspected.ambiguous:
+        if ranks and not suspected.ambiguous:  # an ambiguous report only lists candidates
             rank = ranks[0]
 
     view: IncidentSummary = truncate_strings(
@@ -182,6 +183,7 @@ def hung_ranks(job: Job) -> frozenset[int]:
         return frozenset()
     if incident.suspicion:
         return frozenset(() if incident.suspected.busy else incident.suspected.ranks)
+    # A crash may have ended the attempt while a hang was suspected. The suspects are then not shown as hung.
     return frozenset(incident.suspected.ranks if incident.fault is FaultClass.HANG else ())
 
 
@@ -233,7 +235,7 @@ def _is_lost_node_unknown(job: Job, incident: Incident) -> bool:
     """Whether several nodes have gone together with the coordinator, so that nobody has seen which one failed."""
     if incident.fault is not FaultClass.NODE or len(incident.lost_nodes) < 2:
         return False
-    # These are the nodes that have not reported since a new launch took over the unfinished job.
+    # `missing_since_launch` has the nodes that have not reported since a new launch took over the unfinished job.
     return any(attempt.missing_since_launch for attempt in job.attempts if attempt.number == incident.attempt)
 
 

@@ -88,10 +88,10 @@ _CELLS: Final = np.array(
 def ranks_view(
     blocks: Sequence[NodeRows], suspects: Collection[int], world: int, *, over: bool, blamed: list[int] | None = None
 ) -> RankGrid:
-    """Encode at least `world` ranks.
+    """Encode at least `world` ranks. Each of the `blocks` has one node's rows, and `over` says that the job has ended.
 
     A wait byte of 0 means unknown. `seats` run-length encodes the nodes as [first rank, ranks per node, nodes]. Once
-    `blamed` names the root cause, other failed ranks are shown as absent.
+    `blamed` names the root cause, the other failed ranks are shown as absent, so that the cause stands out.
     """
     rows = _joined(blocks)
     # A row with an absurd rank is dropped, because the highest rank sets the size of the arrays.
@@ -102,7 +102,7 @@ def ranks_view(
     cells = np.zeros(size, "u1")
     waits = np.zeros(size, "u1")
     reported_cells = _cells(rows, over=over)
-    # A block has the rows of one node. Repeat each node's flag for all of its rows.
+    # Repeat each node's flag for all of its rows. A rank that is known to have failed stays FAILED.
     silent = np.repeat([block.is_unreachable for block in blocks], [block.count for block in blocks])[is_plausible]
     reported_cells[silent.astype(bool) & (reported_cells < Cell.FAILED)] = Cell.SILENT
     cells[rows["rank"]] = reported_cells
@@ -136,7 +136,7 @@ def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
     cells: _U8 = _CELLS[rows["phase"]]
     # Each of these overrides those before it.
     cells[(flags & RowFlag.UNSEEN) > 0] = Cell.OWN
-    cells[rows["state"] == b"T"] = Cell.STOPPED
+    cells[rows["state"] == b"T"] = Cell.STOPPED  # the state in /proc after SIGSTOP
     cells[((flags & RowFlag.ALIVE) == 0) | over] = Cell.ABSENT
     cells[(flags & RowFlag.FINISHED) > 0] = Cell.FINISHED
     cells[(flags & RowFlag.FAILED) > 0] = Cell.FAILED

@@ -15,7 +15,10 @@ _FaultClassKey = TypedDict("_FaultClassKey", {"class": str})
 
 
 class IfAbsent:
-    """Annotates a key whose absence means `value`, or the value of the earlier key `same_as`, instead of a blank."""
+    """Says what to fill in for a key that an older release did not write: `value`, or that of the key `same_as`.
+
+    For example, an old attempt without `completed_step` gets its `last_step`. Other absent keys get a blank value.
+    """
 
     def __init__(self, value: object = None, *, same_as: str = "") -> None:
         self.value = value
@@ -157,19 +160,7 @@ class SkippedCheckpoint(TypedDict):
 
 
 class AttemptSummary(TypedDict):
-    """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids.
-
-    `last_step` may have only begun, or merely be the next one after the script's loop; `completed_step` is done.
-    With `end_unseen`, all of zrun's processes were lost with the attempt, and both are only lower bounds.
-    `resumed_step` is 0 for a start from the beginning, and null if zrun does not know where the script began.
-    `resume_verified` says whether its weights then equalled those at the save, and is null if they were not compared.
-    `resume_checks` says the same of each part that was compared: `weights`, `optimizer` and `data`. Its `state`
-    is false if a resume risk names anything else.
-    `global_batches` has the old and the new global batch if it resumed with another one, and is otherwise empty.
-    `started_over` says that it trained from the beginning, although there was a checkpoint.
-    `lost_work` says that zrun saw it begin at step 1 after an earlier attempt had trained, whatever had been saved.
-    `watched` is false if its ranks left the work to other processes, so that its steps are unknown.
-    """
+    """One attempt. `skipped` lists checkpoints that it could not load; `quarantined` lists batch ids."""
 
     attempt: int
     outcome: str | None
@@ -177,18 +168,27 @@ class AttemptSummary(TypedDict):
     # How far it got.
     first_step: int | None
     last_step: int | None
+    """Unlike `completed_step`, it may have only begun, or merely be the next one after the script's loop."""
     completed_step: NotRequired[Annotated[int | None, IfAbsent(same_as="last_step")]]
     end_unseen: NotRequired[bool]
+    """All of zrun's processes were lost with the attempt, so the two steps above are only lower bounds."""
     watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
+    """False if its ranks left the work to other processes, so that its steps are unknown."""
 
     # How it resumed.
     started_over: NotRequired[bool]
+    """It trained from the beginning, although there was a checkpoint."""
     lost_work: NotRequired[Annotated[bool, IfAbsent(same_as="started_over")]]
+    """zrun saw it begin at step 1 after an earlier attempt had trained, whether or not there was a checkpoint."""
     resumed_from: ResumedFrom | None
     resumed_step: NotRequired[int | None]
+    """0 for a start from the beginning, and null if zrun does not know where the script began."""
     resume_verified: NotRequired[bool | None]
+    """Whether its weights then equalled those at the save, or null if they were not compared."""
     resume_checks: NotRequired[dict[str, bool]]
+    """The same for each compared part: `weights`, `optimizer`, `data`. `state` is false if a risk names any other."""
     global_batches: NotRequired[list[int]]
+    """The old and the new global batch if it resumed with another one, and otherwise empty."""
 
     # `cause` is the incident that ended it, such as "incident 2", and `began_because` the reason for its start.
     cause: str | None
@@ -368,30 +368,33 @@ class FallbackStatus(TypedDict):
 class ResumePointStatus(TypedDict):
     """Where the job would continue if it failed now, after `step` steps. A restart may do better, but not worse.
 
-    `source` is zrun, script or start. `tier` is memory or disk for zrun's state. `how` says how the script would come
-    to load its checkpoint, and `missing` names what is known not to be restored. At the start, `obstacle` is the
-    reason, and `advice` the option that helps. `zrun_saves` says that zrun is saving the training's state itself.
-    `missing_mirror` says why the snapshots would not survive the loss of a node.
-    `reread_s` estimates for how long the resume would read data again.
-    `text` completes the sentence "The job would".
-    All that holds for a rank's fault. A live job also has `after_allocation_loss`, for the loss of all its nodes, and
-    on several nodes `after_node_loss`, for the loss of any one.
+    That holds for a rank's fault. A live job also has `after_allocation_loss`, for the loss of all its nodes, and on
+    several nodes `after_node_loss`, for the loss of any one.
     """
 
     source: str
+    """Whose save is used: "zrun" or "script". It is "start" if the job would start over."""
     step: int
     tier: str | None
+    """Where zrun's state is: in memory or on disk."""
     path: str | None
     how: str | None
+    """How the script would come to load its checkpoint."""
     missing: list[str]
+    """What is known not to be restored."""
     obstacle: str | None
+    """Why the job would start over. `advice` has the option that helps."""
     advice: str | None
     zrun_saves: bool
+    """zrun is saving the training's state itself."""
     missing_mirror: NotRequired[str | None]
+    """Why the snapshots would not survive the loss of a node."""
     reread_s: NotRequired[int]
+    """An estimate of how long the resume would read data again."""
     after_node_loss: NotRequired[FallbackStatus | None]
     after_allocation_loss: NotRequired[FallbackStatus | None]
     text: str
+    """The rest of a sentence that begins with "The job would"."""
 
 
 class SaveFailure(TypedDict):

@@ -26,7 +26,8 @@ class Value(msgspec.Struct, frozen=True, array_like=True):
         shape: The text without the parts that may differ.
         content: A digest of the temporary file or folder that it names, or of the file that the command has written.
         is_written: The command has written that file, so the same name may stand for another content each time.
-        is_place: Results may be stored under this value. With another text, they would be looked for elsewhere.
+        is_place: Results may be stored under this value, as in an output folder that is named after the time. With
+            another text, they would be looked for elsewhere.
 
     """
 
@@ -105,6 +106,6 @@ class Identity(msgspec.Struct, frozen=True):
         shared = self.variables.keys() & earlier.variables.keys()
         changed = {name for name in shared if not self.variables[name].is_same(earlier.variables[name])}
         added = self.variables.keys() - shared
-        # An earlier release may have recorded a variable that this one leaves out.
+        # An earlier release may have recorded a variable that this one ignores. Its absence now is no change.
         removed = {name for name in earlier.variables.keys() - shared if not never_counts(name)}
         return tuple(sorted(changed | added | removed))

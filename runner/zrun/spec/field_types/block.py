@@ -89,7 +89,7 @@ class Block(Kind):
 
     def collect(self, node: Node, path: str, problems: Problems) -> Any:
         """Return the struct attributes that the block sets, or BAD."""
-        if isinstance(node, Scalar) and node.empty:
+        if isinstance(node, Scalar) and node.empty:  # `restart:` with nothing below it sets no field
             node = MappingNode(node.span)
         if not isinstance(node, MappingNode):
             names = ", ".join(self.by_name)
@@ -132,9 +132,11 @@ class Block(Kind):
             if default is REQUIRED:
                 required.append(field.name)
             elif not isinstance(field.kind, Block) and (shown := field.kind.show(default)) is not OMIT:
+                # A nested block is left out here, because each of its fields has its own default.
                 field_schema["default"] = shown
             properties[field.name] = field_schema
 
+        # An empty block is null in YAML, and is valid if no field is required.
         block: dict[str, Any] = {"type": ["object", "null"] if not required else "object"}
         block |= {"additionalProperties": False, "properties": properties}
         return block | ({"required": required} if required else {})

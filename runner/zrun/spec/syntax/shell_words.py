@@ -27,6 +27,7 @@ def split(text: str, variables: Variables | None = None) -> list[str]:
     """
     words: list[str] = []
     for line in words_by_line(text):
+        # A further line must hold more arguments, such as `--lr 0.1`. Only after `cd DIR &&` may it begin a command.
         if words and words[-1] != "&&":
             reject_second_command(line, previous_word=words[-1])
 
@@ -68,7 +69,7 @@ def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
     assignment = word[: word.index("=") + 1] if assigns else ""
     # `home` is the expansion of a leading `~`, or empty.
     home, rest = variables.split_home(word[len(assignment) :])
-    # Each field collects the pieces of one resulting argument. An empty string is a piece, so `""` stays one.
+    # Each list collects the pieces of one resulting argument. An empty string is a piece, so `""` stays an argument.
     fields = [[assignment + home] if assignment or home else []]
     for piece in _PIECE.finditer(rest):
         if piece["plain"] or piece["braced"]:

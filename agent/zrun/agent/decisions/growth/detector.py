@@ -16,7 +16,7 @@ class GrowthDetector:
     def __init__(self, node: str) -> None:
         self._node = node
         self._histories: dict[tuple[Resource, Holder | None], LimitHistory] = {}
-        """The history of each limit. The Holder names the processes to which it applies, and None the whole node."""
+        """The history of each limit, such as a rank's open files. The Holder is None for a limit of the whole node."""
         self._pids: dict[Holder, int] = {}
         self._training = False
         self._warned: set[Resource] = set()

@@ -5,9 +5,9 @@ log of the script's saves. `replay_saves` builds a list of saves from entries su
 
     stepped     the first step has ended
     written     the script writes a file; all files between two steps form one save
-    continued   a further step has ended, so the save is *finished*
+    continued   a further step has ended, so the script has left its saving code, and the save is marked `finished`
 
-A finished save is also *complete*, unless a background thread is still writing its files.
+A background thread may still be writing then, as after `dcp.async_save`. Once it is done, the save is *complete*.
 An *export* is a save with weights, but without the optimizer's state.
 """
 
@@ -91,12 +91,13 @@ class Announcer:
     def _on_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
         # `announces_saves` is set if a save adapter reports the program's saves itself.
         if not training_of(self._rank).announces_saves:
-            # `narrow_to_checkpoint` drops the files that were written in the same step, but are no part of the checkpoint.
+            # Drop the files that were written in the same step, but are no part of the checkpoint.
             self._announce_complete(narrow_to_checkpoint(save, recent_saves))
 
     def _announce_complete(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
         earlier = self._newest or self._loaded_save
+        # A slow background save can complete after a newer one. A copy of the best model can hold less.
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
         # With a `judge`, a framework is training. It finds its checkpoint by the exact step, which is uncertain for a
@@ -108,7 +109,7 @@ class Announcer:
         self._saved_at += interval_s
         self._newest = save
         self._origin.compare_with(save)  # did the set-up read a file that is named like one of this save?
-        # Publish how many saves have finished, and at what interval.
+        # Publish how many saves have been announced, and at what interval.
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
         path = os.path.commonpath(save.state_files)
@@ -141,7 +142,6 @@ class Announcer:
         with self._tracker.paused():
             # Leave out the writes that zrun has undone by putting the earlier files back.
             recorded = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
-            # A save is `has_lost_files` once some of its files have been replaced or removed.
             finished = [save for save in recorded if save.finished and (save.state_files or save.has_lost_files)]
             if finished and finished[-1].has_lost_files:
                 self._announce_last_save()
@@ -150,6 +150,7 @@ class Announcer:
         """Announce the newest complete save by its files alone, because no further step will show that it has ended."""
         if self._rank.is_forked_child:  # a forked process has inherited the exit handler
             return
+        # The saves of worker processes that the script has started are not among this process's entries.
         may_have_saved = replay_saves(self._pending.entries) or self._tracker.resumption.workers_have_stepped()
         if not may_have_saved:
             return

@@ -47,7 +47,8 @@ def created_paths(ledger: Ledger) -> frozenset[Path]:
 
 def may_have_caused(error: BaseException | None, ledger: Ledger) -> bool:
     """Whether the output of the first start may be the reason why the script has ended, with `error` if any."""
-    # The variable is unset at the first process group. So the script has ended in code that its first start got past.
+    # zrun removes this variable at the first process group. If it is still set, the script has ended before that
+    # point, in code that its first start got past.
     if env.get(env.TASK_FOLDERS):
         return True
 

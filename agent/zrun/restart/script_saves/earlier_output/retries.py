@@ -42,9 +42,7 @@ class SetUpFailure:
     """How a script has ended before it trained. It lists only folders that are the job's own."""
 
     folders_named_in_error: frozenset[Path] = frozenset()
-    """The folders that the error names."""
     likely_output_folders: frozenset[Path] = frozenset()
-    """The folders that look like the job's output."""
     says_exists: bool = False
     """The error, or one that has led to it, is a FileExistsError."""
     is_exit: bool = False
@@ -85,6 +83,7 @@ def after_failure(state: RetryState, failure: SetUpFailure) -> RetryState:
         return state
 
     points_at_output = failure.says_exists or bool(failure.folders_named_in_error)
+    # There is nothing to rename, or the rename would cost the job its saved work.
     if not failure.folders or failure.would_start_over:
         return RetryState(RetryStage.PLAIN)
     # A script that has loaded its checkpoint evidently expects to find earlier output.
@@ -113,7 +112,7 @@ def at_start(proposed: Sequence[RetryState], cause: str) -> RetryState:
     `cause` is ZRUN_RESTART_CAUSE. After a fault, it begins with "incident" and ends with that fault's class.
     """
     stage = max((proposal.stage for proposal in proposed), default=RetryStage.PLAIN)
-    if not cause.startswith("incident"):
+    if not cause.startswith("incident"):  # no fault has led to this attempt, as after a preemption
         return RetryState(RetryStage.PLAIN)
     # The rank that proposed the rename may have failed only because another had died. The root cause then differs.
     if stage is RetryStage.ASIDE and not follows_refusal(cause):

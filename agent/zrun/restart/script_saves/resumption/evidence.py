@@ -33,7 +33,7 @@ class ResumeEvidence:
         self._rank = rank
         self._ledger = ledger
         self._handover = handover
-        """Knows which checkpoint zrun has `passed_checkpoint` to the script, if any."""
+        """Knows which checkpoint zrun has passed to the script, as with `--resume out/100`."""
         self._earlier = earlier
         """All files of earlier attempts by path, oldest first, including logs.
 
@@ -76,7 +76,7 @@ class ResumeEvidence:
         `path` is where the file was saved. It is now at `place`, which differs while zrun has renamed its folder.
         """
         file = self._earlier.get(path) if path in self.checkpoints else None
-        if file is None:
+        if file is None:  # it is no earlier attempt's checkpoint, or the script has replaced it since
             if self._handover.passed_checkpoint is not None and saves.pattern(path.name) in self._name_patterns:
                 self.has_read_lookalike = True
             return False
@@ -135,7 +135,8 @@ class ResumeEvidence:
 
     def describe_resume(self, source: str, save_ids: list[SaveId], *, by_zrun: bool, after_warm_up: bool) -> Resume:
         """Return a resume from one of these saves, with the references that the verifier can compare it with."""
-        # If several trainings ran at once, their SaveIds coincide, so a reference may be another training's.
+        # If several trainings ran at once, their SaveIds coincide, so a reference may be another training's. The
+        # weights are then compared with none.
         if self._handover.has_mixed_saves:
             save_ids = []
         candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}

@@ -20,7 +20,7 @@ class ResumeState(IntEnum):
     SET_UP_LOADED = auto()
     """It has taken no step, and a checkpoint was read or zrun's state was restored."""
     WARM_UP = auto()
-    """It has taken steps, and may still load a checkpoint."""
+    """It has taken steps, but may still load a checkpoint, as after trial steps. This is no learning rate warm-up."""
     WARM_UP_LOADED = auto()
     """It has taken steps, and a load was seen, but its weights may not show that yet."""
     RESUMED = auto()
@@ -39,7 +39,7 @@ class Trigger(IntEnum):
     STEP = auto()
     """The first step is complete."""
     LOAD = auto()
-    """A load counts. This can follow the decision, as when zrun restores a later training of the script."""
+    """A checkpoint or zrun's state was loaded. This can follow DECIDE, as for a later training of the script."""
     DECIDE = auto()
     """The wait for a load is over."""
     GIVE_UP = auto()
