@@ -109,8 +109,10 @@ class Standing:
 
     def _phase_of_job(self) -> Phase:
         """Return the phase without regard to `zrun stop`."""
+        if self.scontrol_fields is None or self.slurm_state in ENDED:
+            return Phase.RELEASED
         # A BatchFlag of 0 means an interactive allocation, which has no batch script to continue the run.
-        if self.scontrol_fields is None or self.slurm_state in ENDED or self.scontrol_fields.get("BatchFlag") == "0":
+        if self.scontrol_fields.get("BatchFlag") == "0":
             return Phase.RELEASED
         # Until this job has begun the run, `run_state` is from an earlier job, and so does not release the run.
         if self.has_begun and self.run_state == JobState.SUCCEEDED:
@@ -168,7 +170,7 @@ class Standing:
     def apply(self, status: dict[str, Any]) -> dict[str, Any]:
         """Return the run's last known status, with what follows from its Slurm job."""
         if self.may_continue_run:
-            return status | self._while_held(decode_status(status))
+            return status | self._pending_status(decode_status(status))
 
         changes: dict[str, Any] = {}
         if self.state != self.run_state:
@@ -187,7 +189,7 @@ class Standing:
                 changes["reason"] += f"; see {self.record['log'] or 'its log'}"
         return status | changes
 
-    def _while_held(self, last: StatusView) -> dict[str, Any]:
+    def _pending_status(self, last: StatusView) -> dict[str, Any]:
         """Return the fields that override the last known status. A `condition` is displayed in place of the state."""
         # The run has started in this allocation, so it should have a coordinator, but the caller could reach none.
         is_unreachable = self.phase is Phase.ACTIVE and self.run_state not in {"", JobState.PENDING}

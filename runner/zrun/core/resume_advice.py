@@ -42,7 +42,9 @@ def for_torchrun_form(hint: str, job: str, nodes: int) -> str:
 def spell_out(hint: str, typed: str) -> str:
     """Add the whole command to a hint that asks for the same one. `typed` is that command without --resume."""
     match = _SAME.search(hint)
-    if match is None or (len(typed) > _LONGEST_COMMAND and not match["added"]):
+    if match is None:
+        return hint
+    if len(typed) > _LONGEST_COMMAND and not match["added"]:
         return hint
     if not match["added"]:
         advice = f"{match[0]}: `{typed}`"

@@ -1,9 +1,9 @@
 """Turns the diagnostics collected on one node into results, without I/O.
 
-The node's `facts` have one entry for each subject in _CHECKS, such as `"shm": {"bytes": ..., "free_bytes": ...}`. An
+The node's facts have one entry for each subject in _CHECKS, such as `"shm": {"bytes": ..., "free_bytes": ...}`. An
 entry that could not be collected has the key `problem`.
 
-Each check takes its own entry as `fact`, and then all entries as `facts`. It yields *judgements*: a severity,
+Each check takes its own entry as `fact`, and then all entries as `all_facts`. It yields *judgements*: a severity,
 a text, and a hint at the remedy.
 """
 
@@ -30,24 +30,26 @@ _UNLIMITED: Final = (-1, (1 << 64) - 1)
 _CUDA_NEEDED: Final = "install a CUDA build of torch in that environment"
 
 
-def judge_node(node: str, facts: Facts) -> list[CheckResult]:
+def judge_node(node: str, all_facts: Facts) -> list[CheckResult]:
     """Return the node's results in display order, including the checks that passed."""
     results: list[CheckResult] = []
     for subject, check in _CHECKS.items():
-        fact = facts.get(subject) or {}
+        fact = all_facts.get(subject) or {}
         if "problem" in fact:
             results.append(
                 CheckResult(subject, Severity.PROBLEM, f"{subject}: {fact['problem']}", _hint_for(subject, fact), node)
             )
         else:
-            results += [CheckResult(subject, severity, text, hint, node) for severity, text, hint in check(fact, facts)]
+            results += [
+                CheckResult(subject, severity, text, hint, node) for severity, text, hint in check(fact, all_facts)
+            ]
     return results
 
 
 _Judgements = Iterator[tuple[Severity, str, str]]
 
 
-def _python(fact: Facts, facts: Facts) -> _Judgements:
+def _python(fact: Facts, all_facts: Facts) -> _Judgements:
     nccl = f", NCCL {fact['nccl']}" if fact.get("nccl") else ""
     cuda = f"CUDA {fact['cuda']}" if fact.get("cuda") else "CPU only"
     python = str(fact.get("version"))
@@ -64,7 +66,7 @@ def _python(fact: Facts, facts: Facts) -> _Judgements:
         if library in SUPPORTED and (text := versions.describe_untested(library, str(version))):
             yield Severity.NOTE, text, versions.ADVICE
 
-    gpu_count = len((facts.get("gpus") or {}).get("found") or [])
+    gpu_count = len((all_facts.get("gpus") or {}).get("found") or [])
     if gpu_count and not fact.get("cuda"):
         yield Severity.PROBLEM, f"{gpu_count} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED
     elif gpu_count and fact.get("gpus_seen") != gpu_count:
@@ -114,7 +116,7 @@ def _shm(fact: Facts, _: Facts) -> _Judgements:
         yield Severity.OK, text, ""
 
 
-def _limits(fact: Facts, facts: Facts) -> _Judgements:
+def _limits(fact: Facts, all_facts: Facts) -> _Judgements:
     soft, hard = fact["open_files"]
     if soft not in _UNLIMITED and soft < MIN_FILES:
         hint = f"`ulimit -n {MIN_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before the agent starts"
@@ -125,7 +127,7 @@ def _limits(fact: Facts, facts: Facts) -> _Judgements:
         yield Severity.OK, f"{'unlimited' if soft in _UNLIMITED else soft} open files per process", ""
 
     lockable = fact["locked_memory"][0]
-    if lockable not in _UNLIMITED and (facts.get("gpus") or {}).get("found"):
+    if lockable not in _UNLIMITED and (all_facts.get("gpus") or {}).get("found"):
         text = f"only {lockable >> 10} KiB of memory may be locked: RDMA (InfiniBand, RoCE) cannot register its buffers"
         hint = "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the agent's unit; in a pod, of containerd's unit"
         yield Severity.WARNING, text, hint

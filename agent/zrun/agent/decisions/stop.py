@@ -27,7 +27,7 @@ IDLE_TERM_S: Final = 5.0
 """Time from SIGTERM to SIGKILL if the order specifies none."""
 LAST_GRACE_S: Final = 1.0
 """The least time from SIGTERM to SIGKILL, even if the stop's time is already up."""
-_LEFT_WAITING_S: Final = 30.0
+_WAIT_FOR_EXITED_PEER_S: Final = 30.0
 """How long ranks may wait for a peer that its signal handler has ended. torchrun gives ranks as long after a signal."""
 _OBEYS_STOPS: Final = Flag.STOPS_AT_STEP | Flag.HANDED_OVER
 """A rank with either flag can save and stop at a requested step, or has already done so."""
@@ -46,18 +46,17 @@ def wanted_ending(state: NodeState) -> Ending | None:
     if state.doing == Doing.IDLE:
         return None
 
-    # The node's own reasons come before the coordinator's order: the agent must exit (`exit_reason`), is partitioned
-    # (`partition_reason`), or is shutting down without a coordinator (`ending_without_coordinator`).
-    if state.exit_reason:
+    # These two reasons of the node's own override any order.
+    if state.exit_reason:  # the agent itself must exit
         return Ending(End.KILL, 0.0, state.exit_reason)
     if record.partition_reason:
         return Ending(End.KILL, 0.0, record.partition_reason)
-    if (
-        state.ending_without_coordinator is not None
-        and state.doing != Doing.FINISHED
-        and (order is None or order.ending is None)
-    ):
-        return state.ending_without_coordinator
+
+    # A node that shuts down without a coordinator stops its unfinished ranks itself, unless it has an order to stop.
+    if state.ending_without_coordinator is not None and state.doing != Doing.FINISHED:
+        is_stop_ordered = order is not None and order.ending is not None
+        if not is_stop_ordered:
+            return state.ending_without_coordinator
 
     if order is None:
         return record.ending
@@ -126,15 +125,15 @@ def drive_ending(state: NodeState, ending: Ending) -> None:
     elif state.now >= record.ending_since + ending.hold_s or state.failures(failing=False):
         # The signal is held back for `hold_s` if the script's own next save is due soon. Now that time is up, or a
         # rank has failed. `failing=False` leaves out exceptions that the script may yet catch.
-        _term(state, living, ending)
+        _signal_ranks(state, living, ending)
 
 
-def _kill_when_due(state: NodeState, termed_at: float, why: str) -> None:
+def _kill_when_due(state: NodeState, signalled_at: float, why: str) -> None:
     """Kill ranks that have outlived their signal. A newer order can bring the kill forward, but not delay it."""
     record = state.record
-    record.kill_at = min(record.kill_at, max(record.ending_until, termed_at + LAST_GRACE_S))
+    record.kill_at = min(record.kill_at, max(record.ending_until, signalled_at + LAST_GRACE_S))
     if state.now >= record.kill_at:
-        state.kill(f"{why} (alive {state.now - termed_at:.1f} s after TERM)")
+        state.kill(f"{why} (alive {state.now - signalled_at:.1f} s after TERM)")
 
 
 def _can_stop_together(state: NodeState, workers: list[WorkerRecord]) -> bool:
@@ -163,10 +162,10 @@ def _is_stuck_in_collective(worker: WorkerRecord, now: float) -> bool:
     # On a GPU, the host may have left the collective while the device still waits in it.
     if not heartbeat or not (heartbeat.in_collective or heartbeat.device_stalled):
         return False
-    return now >= heartbeat.coll_entered_at + _LEFT_WAITING_S
+    return now >= heartbeat.coll_entered_at + _WAIT_FOR_EXITED_PEER_S
 
 
-def _term(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
+def _signal_ranks(state: NodeState, living: list[WorkerRecord], ending: Ending) -> None:
     """Signal the ranks to end, and set the time at which they are killed."""
     record = state.record
     grace_s = max(record.ending_until - state.now, LAST_GRACE_S)

@@ -17,10 +17,10 @@ _DEVICE_FILES: Final = (
     "nvgpu",  # Jetson
     "dxg",  # any GPU under WSL
 )
-_TORCH_S: Final = 300.0
+_TORCH_TIMEOUT_S: Final = 300.0
 """The first import of torch from a network file system can take minutes."""
 # This program first drops "" from sys.path, so that no file in the working directory can shadow a module.
-_COUNT: Final = """
+_COUNTING_PROGRAM: Final = """
 import sys
 sys.path[:] = filter(None, sys.path)
 import torch
@@ -80,7 +80,7 @@ def count_with_torch(python: str, environment: Mapping[str, str], workdir: str, 
 
     Takes seconds. Raises CountError.
     """
-    command = [python, "-c", _COUNT, "accelerator" if any_kind else "cuda"]
+    command = [python, "-c", _COUNTING_PROGRAM, "accelerator" if any_kind else "cuda"]
     try:
         process = subprocess.run(
             command,
@@ -89,13 +89,13 @@ def count_with_torch(python: str, environment: Mapping[str, str], workdir: str, 
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
-            timeout=_TORCH_S,
+            timeout=_TORCH_TIMEOUT_S,
             check=False,
         )
     except OSError as error:
         raise CountError(str(error)) from error
     except subprocess.TimeoutExpired:
-        raise CountError(f"no answer within {_TORCH_S:.0f} s") from None
+        raise CountError(f"no answer within {_TORCH_TIMEOUT_S:.0f} s") from None
 
     if answer := re.search(r"^devices: (\d+)$", process.stdout, re.MULTILINE):
         return int(answer[1])

@@ -17,13 +17,15 @@ FRESH_S: Final = 15.0
 _SAVES: Final = re.compile(r"torch/serialization\.py|torch/distributed/checkpoint/|safetensors/")
 _JOINS_THREADS_AT_EXIT: Final = re.compile(r"Stack \(.*threading\.py\", line \d+ in _shutdown", re.DOTALL)
 """Matches a dump of only the main thread, which is joining the other threads at exit. One of those may be saving."""
-_AT_WORK: Final = re.compile(
+_ALWAYS_BUSY: Final = re.compile(
     _SAVES.pattern + r"|torch/_dynamo/(convert_frame|symbolic_convert)\.py"
     r"|torch/_inductor/(async_compile|codecache|scheduler|graph|select_algorithm)\.py|triton/(compiler|runtime/build)"
     r"|torch/utils/cpp_extension\.py"
 )
 """Code that saves, loads or compiles. A rank in it counts as busy even if it uses no CPU."""
-_COMPUTES: Final = re.compile(r"torch/utils/_contextlib\.py|torch/(autograd|profiler)/profiler|[/(]subprocess\.py")
+_BUSY_IF_USING_CPU: Final = re.compile(
+    r"torch/utils/_contextlib\.py|torch/(autograd|profiler)/profiler|[/(]subprocess\.py"
+)
 """Code in which a rank counts as busy only while it or a child process uses CPU.
 
 `_contextlib.py` wraps functions under `@torch.no_grad()`, such as `generate`. The others write a profile, or wait for
@@ -36,7 +38,7 @@ _MAIN: Final = re.compile(r'^Thread \S+ .*"MainThread"|^Current thread', re.MULT
 
 def works(stack: str) -> bool:
     """Whether the main thread is saving, loading or compiling. `stack` comes from faulthandler or py-spy."""
-    return _AT_WORK.search(_of_main_thread(stack)) is not None
+    return _ALWAYS_BUSY.search(_of_main_thread(stack)) is not None
 
 
 def saving_ranks(stacks: Mapping[int, str]) -> frozenset[int]:
@@ -48,7 +50,7 @@ def saving_ranks(stacks: Mapping[int, str]) -> frozenset[int]:
 
 def computes(stack: str) -> bool:
     """Whether the main thread is in a long call that counts as work while the rank or a child uses CPU."""
-    return _COMPUTES.search(_of_main_thread(stack)) is not None
+    return _BUSY_IF_USING_CPU.search(_of_main_thread(stack)) is not None
 
 
 def _of_main_thread(stack: str) -> str:
@@ -59,8 +61,8 @@ def _of_main_thread(stack: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    place: tuple[int, int, int]
-    """The rank's counters of progress when the stack was taken. See `place_of`."""
+    progress: tuple[int, int, int]
+    """The rank's counters of progress when the stack was taken."""
     at: float
     is_busy: bool
     is_busy_if_using_cpu: bool
@@ -91,14 +93,14 @@ class StackActivity:
         sample = self._samples.get(heartbeat.rank)
         unread = heartbeat.rank in self._unread
         self._unread.discard(heartbeat.rank)
-        return sample.stack if unread and sample is not None and sample.place == place_of(heartbeat) else None
+        return sample.stack if unread and sample is not None and sample.progress == place_of(heartbeat) else None
 
     def due(self, heartbeats: Mapping[int, HeartbeatState], now: float) -> list[int]:
         """Drop the samples of ranks that have made progress, and return the ranks that are due for a new sample."""
         moved = [
             rank
             for rank, sample in self._samples.items()
-            if rank not in heartbeats or place_of(heartbeats[rank]) != sample.place
+            if rank not in heartbeats or place_of(heartbeats[rank]) != sample.progress
         ]
         for rank in moved:
             del self._samples[rank]
@@ -113,7 +115,7 @@ class StackActivity:
     def is_busy(self, heartbeat: HeartbeatState, now: float, cpu: float) -> bool:
         """Whether the rank's stack shows work. `cpu` is the number of cores that its process tree uses."""
         sample = self._samples.get(heartbeat.rank)
-        if sample is None or sample.place != place_of(heartbeat) or now - sample.at >= FRESH_S:
+        if sample is None or sample.progress != place_of(heartbeat) or now - sample.at >= FRESH_S:
             return False
         return sample.is_busy or (sample.is_busy_if_using_cpu and cpu >= _IDLE_CPU)
 

@@ -16,7 +16,7 @@ from zrun.state.attributes.method_source import MethodSource
 
 _ASSIGNMENT: Final = re.compile(r"(\w+)['\"]?\]?(?::[^=\n]+)? *=(?!=) *([^#\n]*)")
 """Captures the name `start` and the right-hand side in `start = …`, `self.start: float = …` or `state["start"] = …`."""
-_MEASUREMENT: Final = re.compile(r"^.*(?:[<>]|[\w)\]] *- *[\w(]).*$", re.MULTILINE)
+_COMPARES_OR_SUBTRACTS: Final = re.compile(r"^.*(?:[<>]|[\w)\]] *- *[\w(]).*$", re.MULTILINE)
 """Matches a line that compares or subtracts."""
 _WORD: Final = re.compile(r"(\w+)(\(?)")
 """Captures a word, and the parenthesis that follows if it is called."""
@@ -50,13 +50,13 @@ class VariableClocks(Clocks):
         clock = super().clock_of(value, owner, attribute)
         # A seed, or a label such as `run_id = int(time.time())`, comes from a clock but must be restored as it was.
         # A label is an integer that the script never compares or subtracts.
-        is_label = clock is not None and type(value) is int and attribute not in self._in_measurements
+        is_label = clock is not None and type(value) is int and attribute not in self._compared_or_subtracted
         return None if is_label or "seed" in attribute.lower() else clock
 
     @functools.cached_property
-    def _in_measurements(self) -> set[str]:
+    def _compared_or_subtracted(self) -> set[str]:
         """The words in all lines of the script that compare or subtract."""
-        lines = (line for text in self._own.texts().values() for line in _MEASUREMENT.findall(text))
+        lines = (line for text in self._own.texts().values() for line in _COMPARES_OR_SUBTRACTS.findall(text))
         return {word for line in lines for word, _ in _WORD.findall(line)}
 
     def _calls_behind(self, owner: type, attribute: str) -> set[str]:
@@ -67,8 +67,8 @@ class VariableClocks(Clocks):
         """
         if (owner, attribute) not in self._calls:
             words = self._words_assigned_to(attribute)
-            copied = [word for name, is_call in words if not is_call for word in self._words_assigned_to(name)]
-            self._calls[owner, attribute] = {name for name, is_call in (*words, *copied) if is_call}
+            indirect = [word for name, is_call in words if not is_call for word in self._words_assigned_to(name)]
+            self._calls[owner, attribute] = {name for name, is_call in (*words, *indirect) if is_call}
         return self._calls[owner, attribute]
 
     def _words_assigned_to(self, name: str) -> list[tuple[str, str]]:

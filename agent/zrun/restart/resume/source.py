@@ -175,7 +175,9 @@ def _older_if_incomplete(candidates: list[Candidate], checkpoint_format: Format)
     chosen = chooser.select(
         candidates, requested_paths, functools.partial(chooser.inspected_for_resume, checkpoint_format.find_defect)
     )
-    if chosen.path is None or not chosen.skipped:
+    if chosen.path is None:  # none is complete, so there is nothing better to offer
+        return None
+    if not chosen.skipped:  # the one that the script asks for is complete
         return None
     if (rank := current_rank()).rank == 0:
         reasons = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)

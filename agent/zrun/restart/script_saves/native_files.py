@@ -93,24 +93,26 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
     archive = tracker.rank.part(Archives).find_for_stream(file) if path is None else None
     if archive is not None:
         path = archive.path
-    if path is None or path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
+    if path is None:  # a buffer in memory, such as BytesIO
+        return
+    if path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
         return
 
-    # `holds` says whether the value has weights, an optimizer's state or both. Weights are recognized by their shapes.
+    # Find out whether the value has weights, an optimizer's state or both. Weights are recognized by their shapes.
     trained_shapes = {
         tuple(parameter.shape)
         for group in optimizer_steps_of(tracker.rank).parameters_per_optimizer()
         for parameter in group
     }
-    holds = file_types.contents_of(value, trained_shapes) if trained_shapes else None
+    state_parts = file_types.contents_of(value, trained_shapes) if trained_shapes else None
 
     # `kind` tells a possible checkpoint (STATE) from any other file.
     kind = file_types.kind_of_value(value, path)
     if archive is not None:
         # The event is about the whole zip file, so it also counts what the earlier members hold.
-        holds = archive.add(holds)
-        kind = Kind.STATE if holds else kind
-    tracker.report(FileEvent(Operation.WRITE, path, kind=kind, state_parts=holds))
+        state_parts = archive.add(state_parts)
+        kind = Kind.STATE if state_parts else kind
+    tracker.report(FileEvent(Operation.WRITE, path, kind=kind, state_parts=state_parts))
 
 
 def _reporting_reads(original: Any) -> type:

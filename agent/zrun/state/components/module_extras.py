@@ -48,7 +48,7 @@ class ModuleExtras:
 def _flags_to_restore(component: str, model: ModuleIndex, source: CheckpointReader) -> dict[str, bool]:
     """Return the `training` flag of the submodules that get their saved one."""
     in_eval = set(source.values[f"eval/{component}"])
-    if _interrupted(source):  # the same training continues, so every submodule gets its saved mode
+    if _is_from_unfinished_training(source):  # the same training continues, so every submodule gets its saved mode
         return {name: name not in in_eval for name in training_flags(model)}
 
     # The checkpoint is from a finished training, or from another job.
@@ -59,7 +59,7 @@ def _flags_to_restore(component: str, model: ModuleIndex, source: CheckpointRead
     return {name: name not in in_eval for name in switched}
 
 
-def _interrupted(source: CheckpointReader) -> bool:
+def _is_from_unfinished_training(source: CheckpointReader) -> bool:
     """Whether this job saved the checkpoint before its last step."""
     manifest = source.manifest
     return env.get(env.JOB) in (None, "", manifest.job) and manifest.step != manifest.fingerprint.get("total_steps")

@@ -59,7 +59,7 @@ class OptimizerState:
         self._initial_groups = initial_groups
         self._copies = copies
         """Says, by a parameter's name, whether its state should be equal on all ranks."""
-        self._inner = local_optimizer(optimizer)
+        self._local_optimizer = local_optimizer(optimizer)
         """The optimizer that holds the state. It is `optimizer` itself, except under ZeroRedundancyOptimizer."""
         self.tensors: dict[str, torch.Tensor] = {}
         """The per-parameter state tensors by name, after `save` or `load`."""
@@ -84,14 +84,14 @@ class OptimizerState:
 
     def _updated(self) -> Groups:
         """The tensors that this rank updates, group by group."""
-        return get_groups(self._inner)
+        return get_groups(self._local_optimizer)
 
     def _resolve(self, names: Sequence[str]) -> list[torch.Tensor]:
         return [self._parameters[name] for name in names]
 
     def shared_state(self) -> dict[Any, Any]:
         """Entries of `optimizer.state` that belong to no parameter, such as a global step counter."""
-        return {key: value for key, value in self._inner.state.items() if not isinstance(key, torch.Tensor)}
+        return {key: value for key, value in self._local_optimizer.state.items() if not isinstance(key, torch.Tensor)}
 
     # Saving
 
@@ -103,11 +103,11 @@ class OptimizerState:
         groups = [{"settings": encoded, "names": names} for encoded, names in zip(settings, group_names, strict=True)]
         values[self.name] = {"kind": get_class_name(self.optimizer), "groups": groups}
         # If training has changed the groups, as by unfreezing a layer, `_regroup` needs to know how they began.
-        if self._inner is self.optimizer and self.initial_names() != group_names:
+        if self._local_optimizer is self.optimizer and self.initial_names() != group_names:
             values[self.name]["began"] = self.initial_names()
         shards.extend(make_shard(name, tensor, Replication.OWN) for name, tensor in tensors.items())
 
-        for parameter, state in self._inner.state.items():
+        for parameter, state in self._local_optimizer.state.items():
             if isinstance(parameter, torch.Tensor):
                 self._save_entry(parameter, state, shards, values)
         if shared := self.shared_state():
@@ -135,13 +135,13 @@ class OptimizerState:
         self._allocate_paged_state(source, skip)
 
         # Replace the entries of `optimizer.state`. `loading` keeps the old ones, whose tensors are reused.
-        state = self._inner.state
+        state = self._local_optimizer.state
         shared = self.shared_state()
         loading = Loading(
             source, skip, previous_state=dict(state), protected_addresses=reserved_addresses(self._parameters.values())
         )
         state.clear()
-        for group, parameters in zip(self._inner.param_groups, self._updated(), strict=True):
+        for group, parameters in zip(self._local_optimizer.param_groups, self._updated(), strict=True):
             for parameter in parameters:
                 entry = self._load_entry(loading, parameter, group)
                 if entry is not None:
@@ -161,7 +161,10 @@ class OptimizerState:
         """
         began_alike = saved.get("began") == self.initial_names()
         wanted = [group["names"] for group in saved["groups"]] if began_alike else self.initial_names()
-        if self._inner is not self.optimizer or wanted == self.names():
+        # `save` records no changes of groups for ZeroRedundancyOptimizer.
+        if self._local_optimizer is not self.optimizer:
+            return
+        if wanted == self.names():
             return
 
         del self.optimizer.param_groups[len(wanted) :]
@@ -211,8 +214,8 @@ class OptimizerState:
                 current = live_group.get(key)
                 default = current.device if isinstance(current, torch.Tensor) else placement.HOST
                 _set_hyperparameter(live_group, key, decode(value, partial(placement.read, source, default=default)))
-        if self._inner is not self.optimizer:
-            for outer, inner in zip(self.optimizer.param_groups, self._inner.param_groups, strict=True):
+        if self._local_optimizer is not self.optimizer:
+            for outer, inner in zip(self.optimizer.param_groups, self._local_optimizer.param_groups, strict=True):
                 inner.update({key: value for key, value in outer.items() if key != "params"})
 
 

@@ -35,7 +35,7 @@ class TrainingWorkers:
     def __init__(self, loader: Any) -> None:
         self.loader = loader
         follower = get_follower() if loader.num_workers else None
-        self._followed = None if follower is None else follower.follow(loader)
+        self._loader_record = None if follower is None else follower.follow(loader)
         """The generators' states that the workers have reported with their batches, or None if none are collected."""
         self._in_epoch = False
         self._loaded_plan: SkipPlan | None = None
@@ -44,42 +44,42 @@ class TrainingWorkers:
     def begin_epoch(self) -> None:
         """Call before the epoch's iterator is created."""
         self._in_epoch = True
-        if self._followed is not None:
-            self._followed.first_pass = None
+        if self._loader_record is not None:
+            self._loader_record.first_pass = None
 
     def end_epoch(self) -> None:
         self._in_epoch = False
 
     def state_dict(self, position: int) -> dict[str, Any]:
         """`position` is the batch to which a resume will skip. It must be one of the last that were read."""
-        followed = self._followed
+        record = self._loader_record
         # The epoch's first pass is the training's. A callback may have begun later ones.
-        first_pass = followed.first_pass if followed is not None and self._in_epoch else None
-        if followed is None or first_pass is None:
+        first_pass = record.first_pass if record is not None and self._in_epoch else None
+        if record is None or first_pass is None:
             return state_between_passes(self.loader)
 
-        # The *pool* is the pass's worker processes. Take in their latest reports, which updates `followed`.
+        # The *pool* is the pass's worker processes. Take in their latest reports, which updates `record`.
         first_pass.pool.collect()
-        state = basic_state(self.loader, followed)
+        state = basic_state(self.loader, record)
         # A pass has an origin only if persistent workers were running before it. A resume must then start them too.
         if first_pass.origin is not None:
             state["running"] = True
             # The pool has `failed` if a worker has reported that its generators cannot be restored.
             state["origin"] = (
-                None if first_pass.pool.failed else pack_mark(first_pass.origin, followed.used_generator_names)
+                None if first_pass.pool.failed else pack_mark(first_pass.origin, record.used_generator_names)
             )
 
         # Skipping needs workers that are still in this pass, and batches with indices, which a stream lacks.
         # Otherwise there is no "inside" mark, and `plan` will return False.
         if first_pass.pool.current_pass is first_pass and not first_pass.pool.is_stream:
             state["position"] = position
-            state["inside"] = pack_mark(first_pass.mark_before(position), followed.used_generator_names)
+            state["inside"] = pack_mark(first_pass.mark_before(position), record.used_generator_names)
         return state
 
     @property
     def changed_counters(self) -> set[str]:
         """The attributes of the dataset that change inside the workers."""
-        return set() if self._followed is None else self._followed.changed_counters
+        return set() if self._loader_record is None else self._loader_record.changed_counters
 
     def restore(self, saved: Mapping[str, Any], *, quietly: bool = False, seeks: bool = False) -> None:
         """Return the workers to the start of the saved epoch. Call before the rank's generators are restored.
@@ -98,16 +98,16 @@ class TrainingWorkers:
         """
         plan = self._loaded_plan
         self._loaded_plan = None
-        if self._followed is None or plan is None or plan.position != position:
+        if self._loader_record is None or plan is None or plan.position != position:
             return False
-        self._followed.next_pass.plan = plan
+        self._loader_record.next_pass.plan = plan
         return True
 
     def end_plan(self) -> None:
         """Discard an unused plan, so that it does not apply to a later pass."""
         self._loaded_plan = None
-        if self._followed is not None:
-            self._followed.next_pass.plan = None
+        if self._loader_record is not None:
+            self._loader_record.next_pass.plan = None
 
     def check_order(self) -> None:
         """Call after a resume inside an epoch. Reports if the batches that were skipped may not be those trained on."""
@@ -129,7 +129,7 @@ class OtherLoaders:
 
     def __init__(self, find: Callable[[Collection[str]], Mapping[str, Any]] = lambda _: {}) -> None:
         self.find = find
-        self._created = next(clock)
+        self._creation_tick = next(clock)
         """A tick of the counter that orders passes. Those with a higher one have begun during this training."""
 
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:
@@ -156,7 +156,7 @@ class OtherLoaders:
             for loader, pool in pools
             if id(loader) not in known
             and pool.current_pass is not None
-            and pool.current_pass.start_tick > self._created
+            and pool.current_pass.start_tick > self._creation_tick
         }
 
     def restore(self, saved: Mapping[str, Any], *, quietly: bool = False) -> None:

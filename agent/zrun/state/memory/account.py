@@ -16,11 +16,11 @@ OPENING_S: Final = 0.5
 FIRST_DELAY_S: Final = 60.0
 """How long the first snapshot may be put off to save its cost. That leaves time to allocate its memory."""
 MAX_INTERVAL_STEPS: Final = 10_000
-_EARLY_PACE: Final = 0.1
+_EARLY_BUDGET: Final = 0.1
 """The share of the time that snapshots may take while the opening balance lasts."""
-_EARLY_LOSS: Final = 0.25
-"""While the balance lasts, the interval is at most this share of the steps done, so an early fault loses little."""
-_BUSY_SHARE: Final = 0.5
+_EARLY_INTERVAL_SHARE: Final = 0.25
+"""While the balance lasts, the interval is at most this share of the steps done, if `_EARLY_BUDGET` allows."""
+_MAX_OVERLAP_SHARE: Final = 0.5
 """Snapshots that are copied while the next step runs may be under way for this share of the time."""
 
 
@@ -62,14 +62,14 @@ class SnapshotAccount:
         """
         step_s = measured.step_s
         budget_interval = cost_s / _BUDGET / step_s
-        early_interval = max(steps_done * _EARLY_LOSS, cost_s / _EARLY_PACE / step_s)
+        early_interval = max(steps_done * _EARLY_INTERVAL_SHARE, cost_s / _EARLY_BUDGET / step_s)
         # The interval is at most the steps done so far, so that a slow early snapshot is soon measured again.
         steps = round(min(budget_interval, early_interval, steps_done, MAX_INTERVAL_STEPS))
 
         # An *overlapped* snapshot is copied while the next step runs, and takes `overlapped_s` to complete. Its cost is
         # measured by comparing the two steps after it, so the interval is at least 2.
         if measured.overlapped_s:
-            overlap_interval = math.ceil(measured.overlapped_s / _BUSY_SHARE / step_s)
+            overlap_interval = math.ceil(measured.overlapped_s / _MAX_OVERLAP_SHARE / step_s)
             steps = max(steps, 2, min(overlap_interval, steps_done))
 
         # The balance must cover two snapshots: the one just taken, which is not charged yet, and the next.

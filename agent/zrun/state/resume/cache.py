@@ -59,12 +59,12 @@ class Cache:
         self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
         settings = context.settings
         default_directory = Path(env.get(env.RUN_DIR), "checkpoints")
-        self._enabled = (
+        self._is_cache = (
             self._directory == default_directory and not sets_retention(settings) and settings.rollback_step is None
         )
         """Whether the checkpoints are a cache. Otherwise they are the user's, and none is deleted here."""
         self._guard = Guard.with_error_handler(self._warn_of_error)
-        self._contents = CacheContents(context, self._directory, self._guard, may_delete=self._enabled)
+        self._contents = CacheContents(context, self._directory, self._guard, may_delete=self._is_cache)
 
         # A timed checkpoint needs both enough free space by measurement and a disk that no write has found full.
         self._has_free_space = True
@@ -84,7 +84,7 @@ class Cache:
     @property
     def was_full(self) -> bool:
         """Whether the disk has been full, and has shown no room since. Rank 0 answers for all."""
-        return self._enabled and self._context.rank == 0 and self._full_disk.report is not None
+        return self._is_cache and self._context.rank == 0 and self._full_disk.report is not None
 
     def connect(self) -> None:
         """Call once the checkpoints have been opened."""
@@ -92,7 +92,7 @@ class Cache:
         checkpoints.on_end = self.save_ended
         # Frozen tensors, which training does not change, may be stored once beside the checkpoints. That copy is
         # part of the cache too.
-        if self._enabled and checkpoints.frozen_save_policy is not None:
+        if self._is_cache and checkpoints.frozen_save_policy is not None:
             checkpoints.frozen_save_policy.treat_as_cache(
                 may_store=lambda: not self.was_full,
                 is_requested=lambda step: step in self._contents.requested_steps(),
@@ -101,14 +101,16 @@ class Cache:
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
         # Register the cache as space that can be freed if a write of the script finds the disk full.
-        room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._give_way)] if self._enabled else []
+        room.holders[:] = (
+            [room.SpaceHolder(Path(str(self._directory)), self._free_space_for_script)] if self._is_cache else []
+        )
         if self._context.rank != 0:
             return
         frozen = self._saver.checkpoints.frozen_save_policy
         self._needed_copies = space.Retention(keep_last).peak_checkpoint_count + _RESERVED_COPIES
-        self._check_room(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
+        self._apply_measurement(space.measure(state, self._directory, frozen.spared_bytes if frozen is not None else 0))
 
-    def _check_room(self, disk: space.Room) -> None:
+    def _apply_measurement(self, disk: space.Room) -> None:
         """Store a measurement, and warn if it rules out timed checkpoints. `disk.needed_bytes` is the size of one."""
         self._checkpoint_bytes = disk.needed_bytes
         self._has_free_space = disk.fits(self._needed_copies)
@@ -131,12 +133,15 @@ class Cache:
         """
         is_shared = not self._saver.checkpoints.unshared
         return (
-            self._enabled and is_shared and not self._is_fresh_and_unsaved and not sets_interval(self._context.settings)
+            self._is_cache
+            and is_shared
+            and not self._is_fresh_and_unsaved
+            and not sets_interval(self._context.settings)
         )
 
     def check_disk_room(self) -> bool:
         """Examine the disk again, and return whether it has room for a timed checkpoint."""
-        if self._enabled and self._context.rank == 0:
+        if self._is_cache and self._context.rank == 0:
             self._full_disk.check_again(self._checkpoint_bytes, self._needed_copies)
         if not self._has_free_space:  # others may have freed space since
             disk = space.measure_after(self._checkpoint_bytes, self._directory)
@@ -156,9 +161,9 @@ class Cache:
         had_room = self._has_free_space and not self.was_full
         # The save shows a checkpoint's real size. A warning is of use only if more saves follow, and the lack is new.
         if training_continues and had_room and outcome.saved is not None:
-            self._check_room(space.measure_after(outcome.saved.bytes, self._directory))
+            self._apply_measurement(space.measure_after(outcome.saved.bytes, self._directory))
 
-        if not self._enabled:
+        if not self._is_cache:
             return
         if isinstance(outcome.error, DiskFullError):
             self._full_disk.record()
@@ -185,16 +190,17 @@ class Cache:
 
         `framework_saved` says that the framework has a checkpoint of the last step.
         """
-        if not self._enabled:
+        if not self._is_cache:
             return
 
         disposable: list[int] = []
-        # Keep everything after a loss of NaN or infinity, because the user may want to go back to the checkpoint.
-        # `finite_loss` is False then. It is None if no loss is known, which is treated like a finite one.
-        if recorder_of(self._context).finite_loss() is not False:
+        # After a loss of NaN or infinity, everything stays, because the user may want to go back to the checkpoint.
+        has_diverged = recorder_of(self._context).finite_loss() is False  # None means that no loss is known
+        if not has_diverged:
+            # The framework's checkpoint replaces the cache at once, provided that all nodes share the directory.
             if framework_saved and not self._saver.checkpoints.unshared:
                 with self._guard:
-                    self._contents.delete(self._last_save())
+                    self._contents.delete(self._framework_successor())
             # The agent deletes the rest if the job succeeds.
             with self._guard:
                 disposable = [checkpoint.step for checkpoint in self._contents.find(Occasion.JOB_SUCCEEDED)]
@@ -210,7 +216,7 @@ class Cache:
             if added := find_added(checkpoint.path):
                 self._context.say(f"{checkpoint.path} stays after the job, because {describe_added(added)}")
 
-    def _last_save(self) -> Successor:
+    def _framework_successor(self) -> Successor:
         """Return the framework's checkpoint of the last step, as the successor that justifies deleting the cache.
 
         A cached checkpoint can have a later step only if a resume has passed over it, so it is superseded too.
@@ -221,7 +227,7 @@ class Cache:
     def _warn_of_error(self, error: Exception) -> None:
         self._context.warn(f"old checkpoints in {self._directory} could not be removed: {summarize(error)}")
 
-    def _give_way(self) -> None:
+    def _free_space_for_script(self) -> None:
         """Delete the cache, because a write of the script has run out of space."""
         self._full_disk.record()
         self._saver.checkpoints.abandon()  # a save in progress ends, and removes its files if it fails

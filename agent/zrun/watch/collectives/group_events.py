@@ -31,14 +31,14 @@ class GroupReporter:
         self.timeouts = rank.part(GroupTimeouts)
         self._reported: dict[str, tuple[float, float]] = {}
         """By group name: its actual timeout, and the one that it would have under torchrun."""
-        self._count = 0
+        self._group_count = 0
         self._checked_at = 0.0
 
     def poll(self, _at_boundary: bool) -> None:
         module = sys.modules.get("torch.distributed.distributed_c10d")
         names = module._world.pg_names if module is not None else {}  # noqa: SLF001 - torch has no public list
         now = time.monotonic()
-        if len(names) == self._count and now - self._checked_at < _RECHECK_S:
+        if len(names) == self._group_count and now - self._checked_at < _RECHECK_S:
             return
 
         groups = names.copy()  # the script may create another one meanwhile
@@ -59,5 +59,5 @@ class GroupReporter:
                     libraries=self.timeouts.creating_packages.get(name, []),
                 )
 
-        self._count = len(groups)
+        self._group_count = len(groups)
         self._checked_at = now

@@ -19,7 +19,7 @@ _FINDINGS: Final = "_zrun_dead_worker"
 """The attribute of an exception in which `mark` stores the WorkerFindings."""
 _WORKER_ENTRIES: Final = (" in _worker_loop", " in _read_again")
 """The outermost function of torch's worker, and that of the process in which zrun repeats a dead worker's reads."""
-_REAPED_S: Final = 1.0
+_EXIT_CODE_WAIT_S: Final = 1.0
 """The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
 
 
@@ -72,7 +72,7 @@ def _describe_from_exit_code() -> str:
     """Wait briefly for a worker to show a failing exit code, and word that as torch does. Return "" if none does."""
     children = vars(sys.modules["multiprocessing.process"])["_children"]  # `active_children` drops the dead ones
     workers = [child for child in list(children) if child.daemon]  # torch starts its workers as daemons
-    until = time.monotonic() + _REAPED_S
+    until = time.monotonic() + _EXIT_CODE_WAIT_S
     while workers and time.monotonic() < until:
         for worker in workers:
             if code := worker.exitcode:

@@ -122,7 +122,9 @@ class DeadWorkers:
         keeps_batch = self._rank.session_sets_batch_ids and worker.is_awaited
         worker_deaths.mark(error, self._stack_of(worker), keeps_batch=keeps_batch)
         indices = [index for request in worker.undelivered_batches.values() for index in request]
-        if not indices or samples.sample_of(error) is not None:
+        if not indices:  # the worker was idle, or reads a stream, which has no indices
+            return
+        if samples.sample_of(error) is not None:  # the bad sample is already known
             return
         index = find_crashing_sample(worker, indices, prepare=self._write_stack_at_crash)
         if index is None:  # the crash did not recur, so the report names no sample

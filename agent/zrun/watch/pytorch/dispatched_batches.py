@@ -49,22 +49,22 @@ class DispatchNamer:
         self._observers = observers
         self._rank = observers.rank
         self._received = observers.rank.part(ReceivedBatches)
-        self._advancing: _Pass | None = None
+        self._active_pass: _Pass | None = None
 
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        """Wrap the dispatcher's `__iter__`. `_advancing` tells `fetch` which pass it is being called for."""
+        """Wrap the dispatcher's `__iter__`. `_active_pass` tells `fetch` which pass it is being called for."""
         batches = original(loader)
         if self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             yield from batches
             return
 
         current = _Pass()
-        self._advancing = current
+        self._active_pass = current
         for count, batch in enumerate(batches):
             self._observers.call_guarded(self._hand_out, loader, current, count)
             yield batch
             # The script may have read from another dispatcher meanwhile, as for an evaluation.
-            self._advancing = current
+            self._active_pass = current
 
     def _hand_out(self, loader: Any, current: _Pass, count: int) -> None:
         """Publish and record this rank's share of the round that the script receives, after `count` earlier ones."""
@@ -81,7 +81,7 @@ class DispatchNamer:
 
     def fetch(self, loader: Any, *_: Any, **__: Any) -> Observation:
         """Surround `_fetch_batches`, which runs at the `yield`. Meanwhile, `diverted_batches` collects its reads."""
-        current = self._advancing
+        current = self._active_pass
         if current is None or self._rank.session_sets_batch_ids or not self._observers.training.in_training_thread():
             return
         self._rank.show_batch(None)

@@ -13,8 +13,8 @@ from typing import Final
 
 from zrun.watch.pytorch.batch_names import NamedBatch
 
-_MAX_AHEAD: Final = 2
-_CALLER_DEPTH: Final = 32
+_MAX_PREFETCH_DEPTH: Final = 2
+_MAX_SEARCHED_FRAMES: Final = 32
 """How many frames are searched for the caller of a read. A captured loop reads from deep inside zrun."""
 _LIGHTNING: Final = ("lightning.pytorch", "pytorch_lightning")
 _PASSING_ON: Final = (
@@ -48,16 +48,16 @@ class ReadAhead:
         """How many more batches the caller reads only to skip them."""
         self.name = name
         """The name of the pass in the record of batches."""
-        self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_AHEAD + 1)
+        self._recent: deque[NamedBatch | None] = deque(maxlen=_MAX_PREFETCH_DEPTH + 1)
         """The batches of the latest reads, the newest last."""
         self._bursts: list[int] = []
         """The number of reads in each burst so far."""
-        self._computed: object = None
+        self._last_work_count: object = None
 
-    def record_read(self, batch: NamedBatch | None, computed: object) -> list[NamedBatch]:
+    def record_read(self, batch: NamedBatch | None, work_count: object) -> list[NamedBatch]:
         """Count a read, and return the batches that it gives to the script.
 
-        `batch` is None for the read that finds the end. `computed` counts the script's autograd nodes and updates,
+        `batch` is None for the read that finds the end. `work_count` counts the script's autograd nodes and updates,
         so a read with the same value as the previous one belongs to the same burst.
         """
         if self.batches_to_skip:
@@ -66,11 +66,11 @@ class ReadAhead:
 
         self._recent.append(batch)
         if self.prefetch_depth is None:
-            if computed != self._computed:
-                self._computed = computed
+            if work_count != self._last_work_count:
+                self._last_work_count = work_count
                 self._bursts.append(0)
             self._bursts[-1] += 1
-            self.prefetch_depth = _ahead_from_bursts(self._bursts)
+            self.prefetch_depth = _depth_from_bursts(self._bursts)
 
         if self.prefetch_depth is None:
             # It is too early to tell, so return every batch that the script may have received. During the first burst,
@@ -85,9 +85,9 @@ class ReadAhead:
         return [] if handed_out is None else [handed_out]
 
 
-def _ahead_from_bursts(bursts: list[int]) -> int | None:
+def _depth_from_bursts(bursts: list[int]) -> int | None:
     """Return how far the reads are ahead, or None if it is too early to tell. The last burst may still grow."""
-    if bursts[0] > _MAX_AHEAD + 1:  # skipped batches
+    if bursts[0] > _MAX_PREFETCH_DEPTH + 1:  # skipped batches
         return 0
     if len(bursts) == 1:
         return None
@@ -103,7 +103,7 @@ def learn_from_caller(reader: ReadAhead) -> None:
     """Set by how many batches the caller reads ahead, if it is a known loader or a plain `for` loop."""
     # Go up the stack to the first frame that does more than hand the batch on.
     frame = sys._getframe(1)  # noqa: SLF001
-    for _ in range(_CALLER_DEPTH):
+    for _ in range(_MAX_SEARCHED_FRAMES):
         module = frame.f_globals.get("__name__", "")
         if not module.startswith(_PASSING_ON) or frame.f_back is None:
             break
@@ -120,7 +120,7 @@ def learn_from_caller(reader: ReadAhead) -> None:
     elif caller == ("accelerate.data_loader", "_fetch_batches"):
         # With Accelerate's `dispatch_batches`, rank 0 reads for all ranks, so a read does not tell what this rank gets.
         # With a value beyond the batches that ReadAhead remembers, `record_read` returns none.
-        reader.prefetch_depth = _MAX_AHEAD + 1
+        reader.prefetch_depth = _MAX_PREFETCH_DEPTH + 1
     elif module in _FETCHERS and hasattr(fetcher := frame.f_locals["self"], "prefetch_batches"):
         # Lightning prefetches only from a loader without a length.
         reader.prefetch_depth = fetcher.prefetch_batches if fetcher.length is None else 0

@@ -26,7 +26,7 @@ from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_step
 from zrun.formats.checkpoint.manifest import MANIFEST
 
-_NEEDED_BY_PINNED: Final = ("pins", frozen_store.FOLDER)
+_NEEDED_BY_SPARED_CHECKPOINTS: Final = ("pins", frozen_store.FOLDER)
 """The folders in the control folder that stay with a checkpoint that is pinned, or has added files."""
 
 
@@ -96,13 +96,15 @@ def plan_removal(folder: RunFolder) -> Removal:
     spared: dict[Path, str] = {}
     paths = list(_walk(folder.root, spared))  # also fills `spared`
     # A spared path needs its parent folders, and the files by which commands find the run.
-    staying = {parent for path in spared for parent in path.parents}
+    needed_by_spared = {parent for path in spared for parent in path.parents}
     if spared:
-        staying.update(_identifying_files(folder))
+        needed_by_spared.update(_identifying_files(folder))
 
     # These go last, so that commands still find a run whose deletion has failed.
     last = (*_identifying_files(folder), folder.root)
-    paths = sorted((path for path in (*paths, folder.root) if path not in staying), key=lambda path: path in last)
+    paths = sorted(
+        (path for path in (*paths, folder.root) if path not in needed_by_spared), key=lambda path: path in last
+    )
 
     # Hard links count once.
     sizes = {(stat.st_dev, stat.st_ino): stat.st_blocks * 512 for stat in map(os.lstat, paths)}
@@ -125,7 +127,11 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
     for entry in sorted(directory.iterdir()):
         if _is_pinned(entry, pinned):
             spared[entry] = "pinned"
-        elif directory.name == CONTROL and entry.name in _NEEDED_BY_PINNED and _has_spared(directory.parent, pinned):
+        elif (
+            directory.name == CONTROL
+            and entry.name in _NEEDED_BY_SPARED_CHECKPOINTS
+            and _has_spared_checkpoint(directory.parent, pinned)
+        ):
             spared[entry] = ""  # it stays, but without a reason it is not shown to the user
         elif entry.is_symlink() or not entry.is_dir():
             yield entry
@@ -147,7 +153,7 @@ def _added_to_checkpoint(folder: Path) -> list[str]:
     return find_added(folder) if folder.name.startswith("step-") and (folder / MANIFEST).is_file() else []
 
 
-def _has_spared(directory: Path, pinned: frozenset[str]) -> bool:
+def _has_spared_checkpoint(directory: Path, pinned: frozenset[str]) -> bool:
     return any(_is_pinned(path, pinned) or _added_to_checkpoint(path) for path in directory.rglob("step-*"))
 
 

@@ -179,10 +179,10 @@ def _time(jobs: list[JobRecord]) -> Iterator[Metric]:
 
 def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterator[Metric]:
     up = GaugeMetricFamily("zrun_node_connected", "1 while the node's agent is connected.", labels=["node"])
-    heard = GaugeMetricFamily("zrun_node_heard_seconds", "Age of the node's latest report.", labels=["node"])
+    report_age = GaugeMetricFamily("zrun_node_heard_seconds", "Age of the node's latest report.", labels=["node"])
     free = GaugeMetricFamily("zrun_node_memory_free_bytes", "Memory the node has left.", labels=["node"])
     ranks = _gauge("zrun_node_ranks", "Ranks of the job on the node.", "node")
-    age = _gauge("zrun_node_worst_rank_age_seconds", "Time since the most stalled rank made progress.", "node")
+    rank_age = _gauge("zrun_node_worst_rank_age_seconds", "Time since the most stalled rank made progress.", "node")
     step = _gauge("zrun_node_worst_rank_step_seconds", "Latest step time of the node's slowest rank.", "node")
 
     attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.has_ended}
@@ -194,18 +194,18 @@ def _nodes(nodes: list[NodeEntry], jobs: list[JobRecord], now: float) -> Iterato
             continue
 
         up.add_metric([node_entry.node], node_entry.connected)
-        heard.add_metric([node_entry.node], max(0.0, now - node_entry.reported_at_machine_time))
+        report_age.add_metric([node_entry.node], max(0.0, now - node_entry.reported_at_machine_time))
         if node_entry.vitals.memory_bytes:
             free.add_metric([node_entry.node], node_entry.vitals.memory_free_bytes)
-        for job, worst_rank in _worst(node_entry, attempt_by_live_job).items():
+        for job, worst_rank in _worst_values_by_job(node_entry, attempt_by_live_job).items():
             ranks.add_metric([job, node_entry.node], worst_rank.ranks)
             # The rank's age is as of the report, so the report's own age is added.
-            age.add_metric(
+            rank_age.add_metric(
                 [job, node_entry.node],
                 worst_rank.max_progress_age_s + max(0.0, now - node_entry.reported_at_machine_time),
             )
             step.add_metric([job, node_entry.node], worst_rank.step_s)
-    yield from (up, heard, free, ranks, age, step)
+    yield from (up, report_age, free, ranks, rank_age, step)
 
 
 def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
@@ -213,8 +213,8 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
     gpu = _gauge("zrun_node_worst_rank_gpu_bytes", "Most GPU memory that a rank holds between steps.", "node")
     files = _gauge("zrun_node_worst_rank_open_files", "Open files of the process nearest to its limit.", "node")
     limit = _gauge("zrun_node_worst_rank_open_files_limit", "That process's limit.", "node")
-    shm = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
-    size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
+    shm_used = _gauge("zrun_node_shm_used_bytes", "Use of the node's /dev/shm, without zrun's snapshots.", "node")
+    shm_size = _gauge("zrun_node_shm_bytes", "Size of the node's /dev/shm.", "node")
 
     attempt_by_live_job = {job.id: job.state.attempt for job in jobs if not job.state.has_ended}
     for node_entry in nodes:
@@ -233,9 +233,9 @@ def _usage(nodes: list[NodeEntry], jobs: list[JobRecord]) -> Iterator[Metric]:
             nearest_to_limit = min(usage.ranks, key=lambda rank: rank.open_files_limit - rank.open_files)
             files.add_metric(labels, nearest_to_limit.open_files)
             limit.add_metric(labels, nearest_to_limit.open_files_limit)
-            shm.add_metric(labels, usage.shm_bytes)
-            size.add_metric(labels, usage.shm_limit_bytes)
-    yield from (host, gpu, files, limit, shm, size)
+            shm_used.add_metric(labels, usage.shm_bytes)
+            shm_size.add_metric(labels, usage.shm_limit_bytes)
+    yield from (host, gpu, files, limit, shm_used, shm_size)
 
 
 def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
@@ -262,7 +262,7 @@ def _hardware(cluster: Cluster, now: float) -> Iterator[Metric]:
     yield from (problem, quarantined, utilization, used, total)
 
 
-def _worst(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:
+def _worst_values_by_job(node_entry: NodeEntry, live: dict[str, int]) -> dict[str, RowSummary]:
     """Return, by job, the worst values among the node's ranks. `live` maps each live job to its attempt."""
     report = node_entry.report
     if report is None:

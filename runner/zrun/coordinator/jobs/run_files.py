@@ -164,11 +164,11 @@ class RunFiles:
         self._versions[path] += 1
         version = self._versions[path]
 
-        def lost() -> None:
+        def keep_for_retry() -> None:
             if self._versions[path] == version:  # otherwise a newer version is queued
                 self._failed_writes[path] = (version, value)
 
-        self._file_writer.put(self.folder.root, path, value, lost)
+        self._file_writer.put(self.folder.root, path, value, keep_for_retry)
 
 
 # --- the files' contents

@@ -21,12 +21,12 @@ class FileWriter:
 
     def __init__(self, log: FilteringBoundLogger) -> None:
         self._log = log
-        self._work: queue.SimpleQueue[tuple[Path, Path, Callable[[], None]] | None] = queue.SimpleQueue()
+        self._tasks: queue.SimpleQueue[tuple[Path, Path, Callable[[], None]] | None] = queue.SimpleQueue()
         """Tasks as (run directory, file, function). A mere callback has empty paths, and None ends the thread."""
         self._lines: dict[Path, list[str]] = {}
         """Pending lines per file, batched because a thousand nodes may start at once."""
         self._lock = threading.Lock()
-        self._broken: dict[Path, Path] = {}
+        self._first_failed_files: dict[Path, Path] = {}
         """Directory -> the first file that failed. The directory has recovered once that file is written."""
         self._thread = threading.Thread(target=self._run, name="file-writer", daemon=True)
         self._thread.start()
@@ -37,7 +37,7 @@ class FileWriter:
             self._lines.setdefault(path, []).append(line)
         # Otherwise a task for this file is queued already, and will write this line too.
         if is_first:
-            self._work.put((folder, path, lambda: self._append_all(folder, path)))
+            self._tasks.put((folder, path, lambda: self._append_all(folder, path)))
 
     def _append_all(self, folder: Path, path: Path) -> None:
         with self._lock:
@@ -50,38 +50,38 @@ class FileWriter:
 
         Do not modify `value` afterwards. `lost` is called on the writer thread if the write fails.
         """
-        self._work.put((folder, path, lambda: _put(folder, path, value, lost)))
+        self._tasks.put((folder, path, lambda: _put(folder, path, value, lost)))
 
     def drain(self, timeout_s: float) -> bool:
         """Wait for all queued writes to finish or fail. Returns False on timeout."""
         done = threading.Event()
-        self._work.put((Path(), Path(), done.set))
+        self._tasks.put((Path(), Path(), done.set))
         return done.wait(timeout_s)
 
     def after_all(self, call: Callable[[], None]) -> None:
         """Run `call` on the writer thread after all queued writes."""
-        self._work.put((Path(), Path(), call))
+        self._tasks.put((Path(), Path(), call))
 
     def close(self) -> None:
-        self._work.put(None)
+        self._tasks.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while (task := self._work.get()) is not None:
+        while (task := self._tasks.get()) is not None:
             folder, path, work = task
             try:
                 work()
             except OSError as error:
-                if folder not in self._broken:
-                    self._broken[folder] = path
+                if folder not in self._first_failed_files:
+                    self._first_failed_files[folder] = path
                     self._log.warning(
                         "run directory cannot be written; continuing without run files",
                         folder=str(folder),
                         why=error.strerror or str(error),
                     )
                 continue
-            if self._broken.get(folder) == path:
-                del self._broken[folder]
+            if self._first_failed_files.get(folder) == path:
+                del self._first_failed_files[folder]
                 self._log.warning("run directory is writable again", folder=str(folder), why="a write succeeded")
 
 

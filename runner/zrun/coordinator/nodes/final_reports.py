@@ -36,12 +36,17 @@ def recover_at_startup(cluster: Cluster) -> bool:
 
 async def recover_for_new_agent(cluster: Cluster, node: str, boot: str) -> None:
     """Check the jobs that this node ran under another agent. Call before the new agent's first report."""
-    for job in [
-        cluster.unfinished_jobs[name] for name in cluster.jobs_by_node.get(node, ()) if name in cluster.unfinished_jobs
-    ]:
+    unfinished = cluster.unfinished_jobs
+    jobs = [unfinished[name] for name in cluster.jobs_by_node.get(node, ()) if name in unfinished]
+    for job in jobs:
         attempt = _running_attempt(job)
-        if attempt is not None and (assignment := attempt.assignment_of(node)) is not None and assignment.boot != boot:
-            with contextlib.suppress(TimeoutError):
+        if attempt is None:
+            continue
+
+        # `boot` identifies one start of an agent. Another value means that an earlier agent was given the attempt.
+        assignment = attempt.assignment_of(node)
+        if assignment is not None and assignment.boot != boot:
+            with contextlib.suppress(TimeoutError):  # on stalled storage, the job goes on as if there were no reports
                 _deliver(cluster, job, attempt, await asyncio.wait_for(asyncio.to_thread(_read, job, attempt), READ_S))
 
 
@@ -75,22 +80,29 @@ def _read(job: JobRecord, attempt: AttemptRecord) -> list[NodeReport]:
 
 def _deliver(cluster: Cluster, job: JobRecord, attempt: AttemptRecord, reports: list[NodeReport]) -> None:
     """Emit the events that the reports would have caused had they arrived."""
-    if not reports or _running_attempt(job) is not attempt:
+    if not reports:
+        return
+    if _running_attempt(job) is not attempt:  # the attempt has ended while the files were being read
         return
     job.log.info("final reports recovered", attempt=attempt.number, why="all nodes finished while out of contact")
 
-    table = NodeTable()  # not the cluster's table: these agents may no longer exist
+    # Events are derived from a table of nodes. A temporary one is used, because these agents may no longer exist, and
+    # must not appear in the cluster as if they had just reported.
+    temporary_table = NodeTable()
     now = cluster.clock.now()
     for report in reports:
-        table.nodes[report.node] = NodeEntry(report.node, report.boot, cluster.silence_clock.now, now)
-        table.nodes[report.node].replace_report(report)
+        temporary_table.nodes[report.node] = NodeEntry(
+            report.node, report.boot, reported_at=cluster.silence_clock.now, reported_at_machine_time=now
+        )
+        temporary_table.nodes[report.node].replace_report(report)
         # The cluster's own entry gets a copy only for display, so that the status shows how the ranks have ended.
         if (node_entry := cluster.node_table.nodes.get(report.node)) is not None:
             node_entry.store_report(job.id, report.jobs[job.id])
 
     for assignment in attempt.assignments:
         assigned = Assignment(attempt.number, attempt.nodes, assignment.devices)
-        for event in derive_events(job.id, job.event_summary, table.nodes[assignment.node], table, assigned, now):
+        temporary_entry = temporary_table.nodes[assignment.node]
+        for event in derive_events(job.id, job.event_summary, temporary_entry, temporary_table, assigned, now):
             cluster.emit(job.id, event)
 
     # Drop the orders for disconnected nodes, whose agents may never return to confirm them.

@@ -17,9 +17,9 @@ _CONTEXT_BYTES: Final = 2 << 30
 """An allowance for the process's CUDA context and NCCL's buffers, if the driver has not said what it holds."""
 _OTHERS_SHARE: Final = 0.1
 _CACHED_SHARE: Final = 0.05
-_LEAK_SHARE: Final = 0.02
+_GROWTH_SHARE: Final = 0.02
 """Other processes, the cache and growth are not blamed below these shares of the capacity, which are ordinary."""
-_LEAK_SHARE_OF_ROOM: Final = 1 / 3
+_GROWTH_SHARE_OF_ROOM: Final = 1 / 3
 """Growth is blamed only if it has taken this share of the memory that the first steps left free."""
 _FAR_LARGER: Final = 1.25
 """A step that needs this many times the earlier peak is the sole cause."""
@@ -111,7 +111,7 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
     if steps is not None:
         early_room = capacity - figures.other_processes_bytes - steps["early_peak"]
         growth = steps["resting"] - steps["early_resting"]
-        if growth >= max(_LEAK_SHARE * capacity, _LEAK_SHARE_OF_ROOM * early_room):
+        if growth >= max(_GROWTH_SHARE * capacity, _GROWTH_SHARE_OF_ROOM * early_room):
             return {Filler.GROWTH}
         # So large a step would hardly fit even without other processes and fragmentation, so neither is named.
         if figures.needed >= _FAR_LARGER * steps["peak"]:
@@ -128,12 +128,12 @@ def find_fillers(figures: GpuFigures, steps: GpuSteps | None) -> set[Filler]:
         fillers.add(Filler.OTHER_PROCESS)
 
     # What torch could still get from the driver, within the process's own limit.
-    unreserved = min(figures.free, capacity - figures.allocated - figures.cached)
-    fits_with_cache = figures.requested <= unreserved + figures.cached
+    obtainable = min(figures.free, capacity - figures.allocated - figures.cached)
+    fits_with_cache = figures.requested <= obtainable + figures.cached
     if fits_with_cache and figures.cached >= _CACHED_SHARE * capacity:
         fillers.add(Filler.FRAGMENTATION)
 
-    fits_without_limit = unreserved < figures.requested <= figures.free
+    fits_without_limit = obtainable < figures.requested <= figures.free
     if fits_without_limit and capacity < figures.total:
         fillers.add(Filler.FRACTION)
     return fillers

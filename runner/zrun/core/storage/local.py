@@ -36,16 +36,16 @@ class LocalFile:
 
 
 class LocalFolder:
-    """An open checkpoint directory. `place` is its descriptor, which survives a rename."""
+    """An open checkpoint directory. Its descriptor stays valid if the directory is renamed."""
 
-    def __init__(self, place: int, stack: ExitStack) -> None:
-        self._place = place
+    def __init__(self, descriptor: int, stack: ExitStack) -> None:
+        self._descriptor = descriptor
         self._stack = stack
         """Holds a callback that closes each file opened so far."""
 
     def open(self, name: str) -> LocalFile:
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC  # do not block if the file is a FIFO
-        handle = os.open(name, flags, dir_fd=self._place)
+        handle = os.open(name, flags, dir_fd=self._descriptor)
         self._stack.callback(os.close, handle)
         return LocalFile(handle)
 
@@ -58,21 +58,21 @@ class NewLocalFile:
 
     def __init__(self, handle: int) -> None:
         self._handle = handle
-        self._size = self._sent = 0
+        self._size = self._size_at_writeback = 0
 
     def write(self, view: memoryview) -> None:
         while len(view):
             count = os.write(self._handle, view[:_WRITTEN_AT_ONCE])
             view = view[count:]
             self._size += count
-            if self._size - self._sent >= SENT_AT_ONCE:
+            if self._size - self._size_at_writeback >= SENT_AT_ONCE:
                 self._start_writeback()
 
     def _start_writeback(self) -> None:
         """Start writeback and drop written pages from the page cache, to leave the memory to training."""
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._handle, 0, self._size, os.POSIX_FADV_DONTNEED)
-        self._sent = self._size
+        self._size_at_writeback = self._size
 
     def finish(self) -> None:
         os.fsync(self._handle)

@@ -274,10 +274,15 @@ def grow(context: EventContext, step: int) -> None:
     job = context.job
     current = job.latest_attempt
     spec = context.spec
-    if current is None or job.stage is not Stage.RUNNING or len(current.assignments) >= spec.nodes_max:
+    if current is None or job.stage is not Stage.RUNNING:
         return
-    # Growing needs a step since the resume, permission to restart, and saved work that loads at another size.
-    if step <= (current.resumed_step or 0) or forbids_restarts(job) or required_nodes(job) is not None:
+    if len(current.assignments) >= spec.nodes_max:
+        return
+    if step <= (current.resumed_step or 0):  # this attempt has saved no progress yet
+        return
+    if forbids_restarts(job):
+        return
+    if required_nodes(job) is not None:  # the saved work would not load at another size
         return
 
     free_places = spec.nodes_max - len(current.assignments)

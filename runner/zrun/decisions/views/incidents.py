@@ -55,7 +55,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     suspected = incident.suspected
     failure = verdict.failure if verdict is not None else None
     # The step, batch and line come from the hang report only if it is about the rank at fault.
-    hang_report = _relevant_hang_report(incident)
+    relevant_hang = _relevant_hang_report(incident)
 
     node = (verdict.node if verdict is not None else None) or (suspected.node if suspected else None)
     nodes = _nodes_of(incident)
@@ -66,7 +66,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
     description, details = describe_cause(job, incident, nodes)
     # `growth` is a leak that has led to the failure. The failing line is then arbitrary, so the view leaves it out.
     growth = failure.growth if failure is not None else None
-    where = _first_known(failure.where if failure else None, hang_report.where if hang_report else None)
+    where = _first_known(failure.where if failure else None, relevant_hang.where if relevant_hang else None)
     # If zrun has ended the rank, its exit code and signal say nothing about the cause. Nor does its error code, unless
     # that says that a save was cut off.
     is_ended_by_zrun = failure is not None and failure.kind in {FailureKind.HUNG, FailureKind.ENDED_BY_US}
@@ -99,8 +99,10 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "step_range": failure.device_error_steps if failure else None,
             "exception": failure.exception if failure else None,
             "message": failure.message if failure else None,
-            "step": _first_known(failure.named_step if failure else None, hang_report.step if hang_report else None),
-            "batch": _first_known(failure.batch if failure else None, hang_report.batch if hang_report else None),
+            "step": _first_known(
+                failure.named_step if failure else None, relevant_hang.step if relevant_hang else None
+            ),
+            "batch": _first_known(failure.batch if failure else None, relevant_hang.batch if relevant_hang else None),
             "collective": _collective(incident),
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,

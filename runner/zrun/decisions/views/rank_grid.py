@@ -118,11 +118,11 @@ def ranks_view(
     worst = unhealthy[np.argsort(-cells[unhealthy].astype(int), kind="stable")][:MAX_UNHEALTHY]
     return {
         "count": size,
-        "states": _text(cells),
-        "waits": _text(waits),
+        "states": _to_base64(cells),
+        "waits": _to_base64(waits),
         "unwell_total": len(unhealthy),
         "unwell": [{"rank": int(rank), "cell": int(cells[rank])} for rank in worst],
-        "seats": _runs(rank_ranges(blocks)),
+        "seats": _run_length_encode(rank_ranges(blocks)),
     }
 
 
@@ -143,11 +143,11 @@ def _cells(rows: NDArray[Any], *, over: bool) -> _U8:
     return cells
 
 
-def _text(values: _U8) -> str:
+def _to_base64(values: _U8) -> str:
     return b64encode(values.tobytes()).decode()
 
 
-def _runs(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
+def _run_length_encode(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
     """Merge neighbouring nodes of one size: [(0, 8), (8, 8), (16, 8), (24, 4)] -> [[0, 8, 3], [24, 4, 1]]."""
     runs: list[list[int]] = []
     for first, count in ranges:

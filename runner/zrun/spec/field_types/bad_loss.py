@@ -12,7 +12,7 @@ from zrun.spec.syntax.problem import Problems, Wrong, quoted
 LARGEST: Final = 1_000_000.0
 
 
-def _factor(text: str) -> float:
+def _parse_factor(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -22,16 +22,16 @@ def _factor(text: str) -> float:
     return value
 
 
-def _shown(value: float) -> float | int:
+def _show_factor(value: float) -> float | int:
     return int(value) if value == int(value) else value
 
 
 _FACTOR: Final = ScalarKind(
-    "a number above 1", _factor, {"type": "number", "exclusiveMinimum": 1, "maximum": LARGEST}, _shown
+    "a number above 1", _parse_factor, {"type": "number", "exclusiveMinimum": 1, "maximum": LARGEST}, _show_factor
 )
-_DO: Final = choice("skip", "stop")
-_WORD: Final = choice("off", "skip", "stop")
-_KINDS: Final[dict[str, ScalarKind]] = {"do": _DO, "factor": _FACTOR}
+_BLOCK_ACTION: Final = choice("skip", "stop")
+_PLAIN_ACTION: Final = choice("off", "skip", "stop")
+_BLOCK_FIELDS: Final[dict[str, ScalarKind]] = {"do": _BLOCK_ACTION, "factor": _FACTOR}
 
 
 class OnBadLoss(Kind):
@@ -41,7 +41,7 @@ class OnBadLoss(Kind):
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
         if isinstance(node, Scalar):
-            word = _WORD.read(node, path, problems)
+            word = _PLAIN_ACTION.read(node, path, problems)
             return BAD if word is BAD else (word, None)
         if not isinstance(node, MappingNode):
             return self.reject(node, f"{path}: {describe_node(node)} is not allowed here", problems)
@@ -49,7 +49,7 @@ class OnBadLoss(Kind):
         problems_before = problems.count
         values: dict[str, Any] = {"do": "skip", "factor": None}
         for name, child in unique_pairs(node, path, problems):
-            kind = _KINDS.get(name.text)
+            kind = _BLOCK_FIELDS.get(name.text)
             if kind is None:
                 problems.add(name.span, f"{path} has no field {quoted(name.text)}", expected=self.expects)
             else:
@@ -58,15 +58,15 @@ class OnBadLoss(Kind):
 
     def show(self, value: Any) -> Any:
         action, factor = value
-        return action if factor is None else {"do": action, "factor": _shown(factor)}
+        return action if factor is None else {"do": action, "factor": _show_factor(factor)}
 
     def schema(self) -> dict[str, Any]:
         block = {
             "type": "object",
             "additionalProperties": False,
-            "properties": {name: kind.json_schema for name, kind in _KINDS.items()},
+            "properties": {name: kind.json_schema for name, kind in _BLOCK_FIELDS.items()},
         }
-        return {"anyOf": [_WORD.json_schema, block]}
+        return {"anyOf": [_PLAIN_ACTION.json_schema, block]}
 
 
 ON_BAD_LOSS: Final = OnBadLoss()

@@ -70,20 +70,20 @@ def _expand(word: str, variables: Variables, *, assigns: bool) -> list[str]:
     # `home` is the expansion of a leading `~`, or empty.
     home, rest = variables.split_home(word[len(assignment) :])
     # Each list collects the pieces of one resulting argument. An empty string is a piece, so `""` stays an argument.
-    fields = [[assignment + home] if assignment or home else []]
+    arguments = [[assignment + home] if assignment or home else []]
     for piece in _PIECE.finditer(rest):
         if piece["plain"] or piece["braced"]:
             value = variables.require(piece)
             # The value's first word continues the current argument, and each further word begins a new one.
             first, *others = [value] if assigns else re.split(r"[ \t\n]+", value)
             if first:
-                fields[-1].append(first)
-            fields += [[other] if other else [] for other in others]
+                arguments[-1].append(first)
+            arguments += [[other] if other else [] for other in others]
         elif piece[0].startswith('"'):
-            fields[-1].append(_IN_DOUBLE_QUOTES.sub(inside_quotes, piece[0][1:-1]))
+            arguments[-1].append(_IN_DOUBLE_QUOTES.sub(inside_quotes, piece[0][1:-1]))
         elif piece[0] != "\\\n":  # a backslash that continues the line adds nothing
-            fields[-1].append(QUOTED.sub(_unquote, piece[0]))
-    return ["".join(parts) for parts in fields if parts]
+            arguments[-1].append(QUOTED.sub(_unquote, piece[0]))
+    return ["".join(parts) for parts in arguments if parts]
 
 
 def _unquote(piece: re.Match[str]) -> str:

@@ -18,12 +18,12 @@ class GrowthDetector:
         self._histories: dict[tuple[Resource, Holder | None], LimitHistory] = {}
         """The history of each limit, such as a rank's open files. The Holder is None for a limit of the whole node."""
         self._pids: dict[Holder, int] = {}
-        self._training = False
+        self._has_stepped = False
         self._warned: set[Resource] = set()
 
     def add(self, sample: Sample) -> None:
-        if sample.step and not self._training:
-            self._training = True
+        if sample.step and not self._has_stepped:
+            self._has_stepped = True
             self._histories.clear()
         self._pids.update(sample.pids)
         for reading in sample.readings:

@@ -50,8 +50,7 @@ class Announcer:
         """Knows which of the saves are not complete yet."""
         self._saved_at = time.monotonic()
         """When the last save was announced, or the first step ended. It gives the interval between saves."""
-        self._newest: saves.Save | None = None
-        """The last save that was announced."""
+        self._last_announced: saves.Save | None = None
 
         self._origin = OriginFinder(tracker.resumption)
         """Notices if the script has begun with a checkpoint from before this job."""
@@ -86,7 +85,7 @@ class Announcer:
     def _review(self) -> None:
         """Call `_on_complete` for each save that has become complete, and drop the entries that are done with."""
         review = self._pending.review(self._on_complete)
-        self._pending.prune(review, self._newest, training_of(self._rank).step)
+        self._pending.prune(review, self._last_announced, training_of(self._rank).step)
 
     def _on_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
         # `announces_saves` is set if a save adapter reports the program's saves itself.
@@ -96,24 +95,27 @@ class Announcer:
 
     def _announce_complete(self, save: saves.Save) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
-        earlier = self._newest or self._loaded_save
+        earlier = self._last_announced or self._loaded_save
         # A slow background save can complete after a newer one. A copy of the best model can hold less.
         if earlier is not None and (save.id < earlier.id or latest.holds_less(save, earlier)):
             return
-        # With a `judge`, a framework is training. It finds its checkpoint by the exact step, which is uncertain for a
-        # background thread's save, because that may span several steps.
-        if not save.is_foreground and self._rank.part(FrameworkTerms).judge is not None:
+        # A framework finds its checkpoint by the exact step. A background thread's save may span several steps, so it
+        # is not announced, and the earlier resume point stands.
+        if not save.is_foreground and self._is_under_framework():
             return
 
         interval_s = time.monotonic() - self._saved_at
         self._saved_at += interval_s
-        self._newest = save
+        self._last_announced = save
         self._origin.compare_with(save)  # did the set-up read a file that is named like one of this save?
         # Publish how many saves have been announced, and at what interval.
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
         path = os.path.commonpath(save.state_files)
         self._judge.announce_save(save.id.step, path, interval_s, is_export=latest.is_export(save))
+
+    def _is_under_framework(self) -> bool:
+        return self._rank.part(FrameworkTerms).judge is not None
 
     @cached_property
     def _loaded_save(self) -> saves.Save | None:
@@ -159,6 +161,6 @@ class Announcer:
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._judge.announce_save(newest.step, newest.path, is_export=newest.is_export)
-        elif self._newest is not None and recorded_saves:
+        elif self._last_announced is not None and recorded_saves:
             # This attempt has announced a save, but has no complete one now. Its last may have overwritten that.
-            self._judge.announce_unusable(recorded_saves[-1], announced=self._newest)
+            self._judge.announce_unusable(recorded_saves[-1], announced=self._last_announced)

@@ -34,7 +34,7 @@ class ResumeEvidence:
         self._ledger = ledger
         self._handover = handover
         """Knows which checkpoint zrun has passed to the script, as with `--resume out/100`."""
-        self._earlier = earlier
+        self._earlier_files = earlier
         """All files of earlier attempts by path, oldest first, including logs.
 
         When the script replaces or deletes a file, the tracker drops it from here, but not from `checkpoints`.
@@ -75,12 +75,14 @@ class ResumeEvidence:
 
         `path` is where the file was saved. It is now at `place`, which differs while zrun has renamed its folder.
         """
-        file = self._earlier.get(path) if path in self.checkpoints else None
+        file = self._earlier_files.get(path) if path in self.checkpoints else None
         if file is None:  # it is no earlier attempt's checkpoint, or the script has replaced it since
             if self._handover.passed_checkpoint is not None and saves.pattern(path.name) in self._name_patterns:
                 self.has_read_lookalike = True
             return False
-        if not self._is_of_unread_save(file) or not file_types.is_complete(place):
+        if not self._is_of_unread_save(file):  # such as optimizer.pt after model.pt: a save is recorded once
+            return False
+        if not file_types.is_complete(place):  # the script cannot resume from a file whose write was cut off
             return False
 
         if file.save is None:
@@ -130,7 +132,9 @@ class ResumeEvidence:
 
     def newest_save_in(self, checkpoint: Path) -> SaveId | None:
         """Return the save of the newest file at or below `checkpoint`, which may be a file or a folder."""
-        save_ids = [file.save for path, file in self._earlier.items() if file.save and path.is_relative_to(checkpoint)]
+        save_ids = [
+            file.save for path, file in self._earlier_files.items() if file.save and path.is_relative_to(checkpoint)
+        ]
         return save_ids[-1] if save_ids else None
 
     def describe_resume(self, source: str, save_ids: list[SaveId], *, by_zrun: bool, after_warm_up: bool) -> Resume:
@@ -151,7 +155,7 @@ class ResumeEvidence:
         A checkpoint must still exist. The script must also have been told to load one, or else zrun must have a
         reference with which it could confirm a late load.
         """
-        remaining_saves = {file.save for path, file in self.checkpoints.items() if path in self._earlier}
+        remaining_saves = {file.save for path, file in self.checkpoints.items() if path in self._earlier_files}
         if not remaining_saves:
             return False
         newest_first = sorted(filter(None, remaining_saves), reverse=True)
@@ -162,7 +166,7 @@ class ResumeEvidence:
         newest_first = []
         for path in reversed(self.checkpoints):
             # A file that this attempt has replaced or deleted was still there when the script could have resumed.
-            is_replaced_or_deleted = path not in self._earlier
+            is_replaced_or_deleted = path not in self._earlier_files
             if is_replaced_or_deleted or _is_usable(path):
                 newest_first.append(path)
         # `min` takes the first path whose file and folder are not named like `best`. Such a copy is the last resort.
