@@ -120,7 +120,7 @@ class Agent:
         self._is_launcher_gone = False
         self._connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.is_only_node())
-        """Tracks the contact with the coordinator. Its `partition_detector.since_contact_s` is the time since the last one."""
+        """Tracks the contact with the coordinator and with the other nodes."""
         # The local address of each new connection shows on which network the other agents can reach this one.
         self._client.on_connect = lambda address: self._reachability.open(
             choose_address(address, networks(), env.snapshot())
@@ -142,8 +142,10 @@ class Agent:
         """How long an idle agent waits for the coordinator, counted from its last message at `_heard_at`."""
         self._heard_at = time.monotonic()
         self._requeue = config.requeue
+        """Whether to exit as preempted after SIGTERM, so that the scheduler starts this agent again."""
         self._has_other_slurm_nodes = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
         self._own_env = env.without_zrun_variables(env.snapshot()) if config.own_env else None
+        """If set, the ranks get this agent's variables instead of those that were submitted with the job."""
         self._referral = Referral(*config.referral_address) if config.referral_address else None
         """Tells nodes that join through `--master-port` where the coordinator listens."""
 
@@ -151,7 +153,6 @@ class Agent:
         self._shutdown_deadline: float | None = None
         self._term_at = 0.0
         self._gave_up_on_coordinator = False
-        """Whether the shutdown has given up waiting for the coordinator."""
         self._is_first_node_replaced = False
         """Whether a new first node has taken over, with a coordinator that knows nothing of this agent's attempt."""
         self._connection_task: asyncio.Task[None] | None = None
@@ -249,6 +250,7 @@ class Agent:
     def on_signal(self, number: signal.Signals) -> None:
         if number == signal.SIGTERM and self._shutdown_deadline is not None and env.get("SLURM_JOB_ID"):
             return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
+        # This node's command sends SIGINT when it finds that the first node's command was started anew.
         if number == signal.SIGINT and self._node_command is not None and self._node_command.is_replaced():
             self._leave_for_new_first_node()
         elif number in (signal.SIGTERM, signal.SIGINT):
@@ -377,6 +379,7 @@ class Agent:
         """
         if self._referral is None:
             return
+        # The port is given up if ranks are about to start or still run, or if the job or this agent is ending.
         ordered = any(order.run is not None or order.release for order in self._orders.values())
         if ordered or self._exit_reason is not None or not all(job.idle for job in self._jobs.values()):
             self._referral.close()
@@ -446,7 +449,8 @@ class Agent:
             self._log.warning("cannot store node credential", error=str(error), why=why)
 
     def _apply_order(self, order: Order) -> None:
-        # An order with another `boot` was meant for an earlier agent on this node.
+        # An order with another `boot` was meant for an earlier agent on this node. And once the first node has been
+        # replaced, this agent only writes its snapshot and exits.
         if order.boot != self.boot or self._is_first_node_replaced:
             return
         # An order also acknowledges a report, which renews the lease even if the order itself is outdated.
@@ -469,6 +473,8 @@ class Agent:
 
     def _apply_job_config(self, config: JobConfig) -> None:
         """Create the job's runner, or update its settings."""
+        # The config is for another launch than this node has joined, so the first node has been replaced. If it is
+        # still the same job, this node's snapshot is worth writing to disk first.
         if self._node_command is not None and not self._node_command.is_for(config):
             if config.job in self._jobs:
                 self._leave_for_new_first_node()
@@ -479,10 +485,10 @@ class Agent:
         config = self._config_for_this_node(config)
         self._log_redactor.hide(config.secrets.values())
 
-        known = self._jobs.get(config.job)
+        existing_job = self._jobs.get(config.job)
         try:
-            if known is not None:
-                known.update_config(config)
+            if existing_job is not None:
+                existing_job.update_config(config)
                 return
             job = JobRunner(
                 config,

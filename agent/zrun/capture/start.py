@@ -56,6 +56,7 @@ class Loops:
     def prepare(self, arguments: list[str]) -> None:
         """Read the ledger, and arrange for the capture. Call it before `restart.args` are added."""
         rank = self._rank
+        # Saving the loop is pointless if the job never resumes, and impossible without a checkpoint directory.
         is_wanted = rank.settings.resume != "never" and env.get(env.CHECKPOINT_DIR)
         if not is_wanted:
             return
@@ -77,6 +78,7 @@ class Loops:
         logs = Logs(tracker)
         files = ChangedFiles(tracker)
 
+        # An earlier attempt has captured the loop, and zrun has a checkpoint, but it may still refuse to use that.
         if entry is not None and rank.settings.committed is not None:
             self._prepare_fallback(tracker)
 
@@ -136,7 +138,7 @@ class Loops:
         return replace(start, plan=planned, nest=nest)
 
     def _find_nest(self, planned: plan.LoopPlan, arguments: list[str]) -> Nest:
-        """Find the plan's loops. The number of ranks and the arguments must be as before, as far as they are known."""
+        """Find the plan's loops. The number of ranks and the arguments must be as before, unless None is passed."""
         if env.get(env.ADDED_RANK):  # the script has started this rank, and chosen its arguments
             return planned.find_nest(ranks=None, arguments=None)
 
@@ -150,7 +152,7 @@ class Loops:
         self, tracker: Tracker, logs: Logs, files: ChangedFiles, start: plan.Start, _torch: ModuleType
     ) -> None:
         """Create the Capture, now that the script has imported torch."""
-        if self._rank.is_forked_child:  # a process that the rank has forked
+        if self._rank.is_forked_child:  # such as a loader's worker, which must not save
             return
         try:
             from zrun.capture.capture import Capture

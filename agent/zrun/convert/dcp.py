@@ -8,6 +8,7 @@ Here each object in `.metadata` becomes a `_Record`, whose `state` holds its fie
     storage_data          by flat key (`fqn`) and chunk offset: the file and byte range of that chunk's `torch.save`
     planner_data          by flat key: its path in the nested state dict
 
+A *chunk* is DCP's word for one shard of a tensor.
 A *placeholder* is a meta tensor that reads its data on demand (lazy.py), so a checkpoint need not fit in memory.
 """
 
@@ -49,7 +50,7 @@ class _LazyPlanner(DefaultSavePlanner):
 
 def write(folder: Path, state: dict[str, Any], size: int) -> None:
     """Write a nested state dict, whose tensors have `size` bytes in all."""
-    # The writer keeps all tensors of a file in memory.
+    # The writer keeps all tensors of a file in memory, so a large state gets one file for each tensor.
     writer = FileSystemWriter(folder, single_file_per_rank=size <= lazy.FILE_BYTES, per_thread_copy_ahead=0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # it warns that there is no process group
@@ -107,6 +108,7 @@ def read(folder: Path) -> Any:
             else:  # only a tensor's entry has fields
                 flat[key] = _read_item(folder, locations[key, ()])
 
+        # A checkpoint that was saved without flattening has no such paths, and keeps its keys as they are.
         paths = metadata.get("planner_data")
         return _restore_integer_keys(unflatten_state_dict(flat, paths)) if paths else flat
 
@@ -131,6 +133,7 @@ def _restore_integer_keys(value: Any) -> Any:
         return [_restore_integer_keys(item) for item in value]
     if not isinstance(value, dict):
         return value
+    # A dict's keys are converted only if all of them could have been integers: "7" could, but "07" could not.
     numbered = all(str(key).isdecimal() and str(int(key)) == key for key in value)
     return {int(key) if numbered else key: _restore_integer_keys(item) for key, item in value.items()}
 

@@ -25,6 +25,7 @@ def has_fixed_size(checkpoint: Path) -> bool:
             return True
         if (checkpoint / "latest_universal").exists():  # the user has converted it with DeepSpeed's own tool
             return False
+        # DeepSpeed's file `latest` names the folder of its newest save, such as `global_step500`.
         tag_file = checkpoint / "latest"
         folder = checkpoint / tag_file.read_text().strip() if tag_file.is_file() else checkpoint
         return any(folder.glob(_ZERO_PARTITIONS))
@@ -34,7 +35,7 @@ def has_fixed_size(checkpoint: Path) -> bool:
 class SizeTerms:
     """Says how many steps a job may give up in order to resume on another number of ranks than a save's.
 
-    The limit is a time, but states are compared by their steps. So `poll` marks an early step of the attempt, and
+    The limit is a time, but states are compared by their steps. So `poll` notes an early step of the attempt, and
     `describe` converts the limit at the pace since then.
     """
 
@@ -44,6 +45,7 @@ class SizeTerms:
         self._mark_time = 0.0
 
     def poll(self, at_boundary: bool) -> None:
+        """Note the step and the time at the first call that comes between two steps."""
         if at_boundary and not self._mark_step:
             self._mark_step = training_of(self._rank).step
             self._mark_time = time.monotonic()

@@ -53,6 +53,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         if "code" not in rank.settings.allow_changed:
             for file in edited:
                 FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
+        # Scripts and settings files on the command line are recorded at once, whether or not Python opens them.
         rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
         rank.pollers.append(rank_sources.poll)
         _on_first_rank[:] = [rank_sources]
@@ -78,7 +79,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if rank.is_forked_child or not _on_any_rank:  # a fork of the rank, or the script has not started yet
             return
         name = args[0] if is_open else args[1]  # the target of a rename
-        if not isinstance(name, str | os.PathLike):
+        if not isinstance(name, str | os.PathLike):  # such as a file descriptor
             return
 
         is_write = not is_open or args[2] & (os.O_WRONLY | os.O_RDWR)

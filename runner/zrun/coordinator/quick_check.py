@@ -52,6 +52,7 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
         for node_entry in nodes
         if node_entry is not None and node_entry.connected
     ]
+    # A node is disconnected, or has no rows of this attempt, so nothing shows that its ranks are healthy.
     if len(blocks) < len(nodes) or not all(blocks):
         return False
 
@@ -60,6 +61,8 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
         return False
     if watch.hang_detector.is_well(summary.no_progress_s, summary.step_s, summary.step):
         return True
+    # `is_well` never accepts the warm-up, which is the attempt's first few steps, because their times are not typical.
+    # As long as the ranks make progress there, a full check every WARMUP_CHECK_S is enough.
     is_moving_in_warm_up = watch.hang_detector.is_warming_up(summary.step) and summary.no_progress_s < MOVING_S
     return is_moving_in_warm_up and now - watch.fully_checked_at < WARMUP_CHECK_S
 
@@ -92,7 +95,8 @@ def summarize_rows(blocks: Iterable[bytes]) -> RowSummary | None:
     if (flags & (_UNHEALTHY_FLAGS | _HEALTHY_FLAGS) != _HEALTHY_FLAGS).any():
         return None
 
-    # A rank is quiet since its last heartbeat (`age`) or, if it has recorded any, its last collective (`coll_age`).
+    # A rank's last progress is its last heartbeat (`age`) or its last collective (`coll_age`), whichever is newer. The
+    # latter counts only if the rank has recorded a collective; `seq` is their number.
     recorded = (flags & int(RowFlag.RECORDER) != 0) & (rows["seq"] > 0)
-    quiet = np.where(recorded, np.minimum(rows["age"], rows["coll_age"]), rows["age"])
-    return RowSummary(float(quiet.max()), float(rows["step_s"].max()), int(rows["step"].max()))
+    no_progress_s = np.where(recorded, np.minimum(rows["age"], rows["coll_age"]), rows["age"])
+    return RowSummary(float(no_progress_s.max()), float(rows["step_s"].max()), int(rows["step"].max()))

@@ -1,8 +1,8 @@
 """Runs the hang detector on a job's newest attempt and journals new suspicions.
 
 The coordinator's periodic checks call `check_job`. Its input is the *rows*, one heartbeat per rank, in the nodes'
-latest reports. The same rows also go to the checks for stragglers and for a stop's deadline. `job.watchdog_state` keeps the
-detector between calls.
+latest reports. The same rows also go to the checks for stragglers and for a stop's deadline. `job.watchdog_state` keeps
+the detector between calls.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -35,7 +35,10 @@ SETTLED_S: Final = 3.0
 
 
 def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> None:
-    """Check a job for hangs and stragglers. With `hurried`, large attempts are skipped."""
+    """Check a job for hangs and stragglers.
+
+    `hurried` means that this round of checks has used up its time. A large attempt then waits for a later round.
+    """
     current = job.state.latest_attempt
     # In the LEAVING stages, the ranks have been asked to save and stop. They can still hang on the way.
     if current is None or job.state.stage not in TRAINING | LEAVING:
@@ -51,6 +54,7 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
 def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> None:
     """Give every rank's row to the detector, and journal what it finds. Do nothing unless all nodes report."""
     rows_by_node = cluster.node_table.rows(job.id, current.number, current.nodes)
+    # A missing node's ranks would look stalled. Its lease decides whether it is lost.
     if rows_by_node is None or any(not cluster.node_table.nodes[node].connected for node in rows_by_node):
         return
 
@@ -72,7 +76,7 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
     node_of_rank = {row.rank: node for node, node_rows in rows_by_node.items() for row in node_rows}
     heartbeats = _Heartbeats(list(rows_by_node), rows, node_of_rank, reports)
     _detect_hangs(cluster, job, current, detector, heartbeats, now)
-    # `detector.active_suspicion` is its current suspicion. The journal may hold one from before the coordinator's restart.
+    # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
     if detector.active_suspicion is None and now - watch.detector_started_at >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
 
@@ -183,13 +187,15 @@ def _merge_by_rank(values_of_nodes: Iterable[Mapping[str, _Value]]) -> dict[int,
 def _check_timeout_conflicts(cluster: Cluster, job: JobRecord, reports: Sequence[JobReport]) -> None:
     """Warn if the script's collective timeout would expire before the watchdog acts."""
     watchdog = job.spec.watchdog
-    shortest = min((report.collective_timeout_s for report in reports if report.collective_timeout_s), default=0.0)
-    if not shortest:
+    shortest_timeout_s = min(
+        (report.collective_timeout_s for report in reports if report.collective_timeout_s), default=0.0
+    )
+    if not shortest_timeout_s:  # no rank has reported a timeout
         return
-    # `timeout_conflict_warning` holds the text of this warning, or "". It is logged only when it first appears.
+    # The warning is logged only when it first appears.
     previous_warning = job.watchdog_state.timeout_conflict_warning
     job.watchdog_state.timeout_conflict_warning = check_collective_timeout(
-        watchdog, job.watchdog_state.limits(watchdog), patience_s(job.state), shortest
+        watchdog, job.watchdog_state.limits(watchdog), patience_s(job.state), shortest_timeout_s
     )
     if job.watchdog_state.timeout_conflict_warning and not previous_warning:
         job.log.warning("limits out of order", why=job.watchdog_state.timeout_conflict_warning)

@@ -45,6 +45,7 @@ def compare_nodes(nodes: Mapping[str, Facts]) -> list[CheckResult]:
                 f"{value or 'none'} on {format_list(names, 4)}" for value, names in nodes_by_value.items()
             )
             results.append(CheckResult(subject, severity, f"{subject} differs: {details}", hint))
+        # An agreement is not worth a line for a single node, or for something that no node has, such as NCCL.
         elif len(nodes) > 1 and (value := next(iter(nodes_by_value))) is not None:
             results.append(CheckResult(subject, Severity.OK, f"{subject} {value} on all {len(nodes)} nodes"))
     return results + _clocks(nodes)
@@ -65,7 +66,7 @@ def _clocks(nodes: Mapping[str, Facts]) -> list[CheckResult]:
 
 
 def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """Turn the result of the node check into results for display.
+    """Turn the coordinator's answer to the node check into a CheckResult for each node and each broken link.
 
     In the *node check*, idle nodes compute and all-reduce in pairs. Its result has these keys:
 

@@ -1,4 +1,4 @@
-"""command.json: the command that has launched a run last.
+"""command.json: the latest command that has launched or resumed a run.
 
 The next command compares itself with this record, by the rule in identity/, to find the run that it continues. A copy
 lies in an external `checkpoint.dir`, so that the run is found even if its own directory is gone.

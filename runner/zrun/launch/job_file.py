@@ -49,7 +49,7 @@ class JobFile:
     Attributes:
         slurm: The enclosing Slurm job. At a submission, it has no id yet.
         resume: The id given with `--resume`; empty without one, and None without the option.
-        additions: What the command line and the shell add to the file.
+        additions: What the command line and the shell add to the file, such as `-- --lr 0.2` or the value of `$LR`.
         source: The file and its text, if a later allocation would otherwise read it again.
         submission: After a run has given way: how it was submitted to Slurm. The continued run inherits that.
         candidates: The runs to choose among, newest first, if they have been listed already.
@@ -87,7 +87,8 @@ class JobFile:
     def past_runs(self) -> list["JobFileRun"]:
         """Return the runs of the job's name, newest first.
 
-        Those that have given way to another are left out, and so are those that will never begin.
+        Those that have given way to another are left out, and so are those that will never begin, unless
+        `--resume` names them.
         """
         folders = runs.find_runs(self.runs_dir, self.spec.name) if self.candidates is None else self.candidates
         # `read_match` returns the id of the run to which this one has given way.
@@ -122,6 +123,8 @@ class JobFile:
 
         # `describe_foreign_ownership` rules out a run directory that has another user's files.
         candidates = [
+            # If the additions are the same, only an edit of the job file can have set the new run apart. The ranks then
+            # expect other settings than the earlier run's, and give way despite them.
             other_runs.OtherRun(run.job, is_edited=not run.has_other_additions)
             for run in last_writers.values()
             if run in task_runs and is_unfinished(run) and not describe_foreign_ownership(run.folder.root)
@@ -133,8 +136,9 @@ class JobFile:
 class JobFileRun(StoredRun):
     """An earlier run, as a job file sees it.
 
-    It overrides five of the properties that `choose_run` reads. `occupying_slurm_status`, `state` and `is_live` add what Slurm
-    says to what StoredRun finds in the run directory. `relation` and `differences` compare the run with the launch.
+    It overrides five of the properties that `choose_run` reads. `occupying_slurm_status`, `state` and `is_live` add
+    what Slurm says to what StoredRun finds in the run directory. `relation` and `differences` compare the run with the
+    launch.
     """
 
     job_file: JobFile
@@ -151,9 +155,10 @@ class JobFileRun(StoredRun):
         if standing.phase is Phase.UNKNOWN and self.job_file.resume == self.job:
             return None
 
-        # A submission yields to any Slurm job that may still continue the run (`may_continue_run`). Other launches do not yield
-        # to a running batch script of the user's own (`excludes_other_jobs`), because such a script may submit its successor
-        # before it ends, and the successor must get the run.
+        # A submission yields to every Slurm job that may still continue the run. Any other launch yields to fewer: to a
+        # job that is queued or starting, or to a running one that zrun has submitted. It does not yield to a running
+        # batch script of the user's own, which may submit its successor before it ends. That successor must get the
+        # run.
         is_taken = (
             standing.may_continue_run if self.job_file.request().is_slurm_submission else standing.excludes_other_jobs
         )
@@ -224,6 +229,8 @@ class JobFileRun(StoredRun):
     def _has_replaced_file(self) -> bool:
         """Whether an edit of the job file has replaced the run's script, a settings file or its output."""
         old_additions = self._additions.old
+        # These are the positions in `run` of the words that were not in the file's text, such as the value of `$LR`. If
+        # one of them differs now, that is no sign of an edit.
         inserted = old_additions.inserted if old_additions else frozenset()
         return self._files.has_replaced_file(self._spec, self.job_file.spec, inserted)
 
@@ -235,7 +242,8 @@ class JobFileRun(StoredRun):
         _, saves = self._files.inputs_and_saves()
         if str(run_checkpoints) == str(launch_checkpoints):
             return True
-        # `saves` has only files outside the run directory. One in `checkpoint.dir` is safe, since that has changed.
+        # The two launches use different checkpoint directories, so the run's saves in its own are safe. Any other save
+        # outside the run directory, such as the script's `out/last.pt`, could be overwritten by the second job.
         return any(not file.is_relative_to(str(run_checkpoints)) for file in saves)
 
     @cached_property

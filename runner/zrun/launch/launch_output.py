@@ -48,7 +48,10 @@ def _marked_results(folder: RunFolder) -> list[str]:
 
 
 def lost_results(results: dict[str, tuple[int, str]]) -> list[str]:
-    """Return the files that no longer hold what the launch wrote. A later launch may have appended to them."""
+    """Return the files that no longer hold what the launch wrote.
+
+    Only the bytes before the recorded size are compared, because a later launch may have appended to the file.
+    """
     lost = []
     for file, (size, digest) in results.items():
         try:
@@ -66,7 +69,11 @@ def _digest_before(file: str, end: int) -> str:
 
 
 def print_again(folder: RunFolder, host_pid: int) -> None:
-    """Print the logs of the first node's ranks to each stream that the command has redirected, as with `| tee`."""
+    """Print the logs of the first node's ranks to each stream that the command has redirected, as with `| tee`.
+
+    `host_pid` is the zrun process that runs the whole command. A stream that still leads where that process's does,
+    such as the terminal, feeds no later command, and so gets nothing.
+    """
     redirected = {name: stream for stream, name in NAMES.items() if _is_redirected(stream, host_pid)}
     if not redirected:
         return
@@ -78,6 +85,7 @@ def print_again(folder: RunFolder, host_pid: int) -> None:
         )
         for line in heapq.merge(*rank_logs, key=lambda line: str(line.get("ts", ""))):
             stream = redirected.get(str(line.get("stream")))
+            # A `partial` line was logged before its end had been printed, as with a progress bar.
             if stream is not None and not line.get("partial"):
                 with suppress(OSError), os.fdopen(stream, "wb", closefd=False) as output:  # its reader may have gone
                     output.write(f"{logs.full_text(line)}\n".encode(errors="replace"))

@@ -123,10 +123,10 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
     With `--node-rank 3`, the name is 3-HOST. Without node ranks, the first node is 0-HOST, and any other is HOST.
     Further commands on the same machine are HOST-2, HOST-3 and so on.
     """
-    host = env.get("SLURMD_NODENAME") or socket.gethostname()
+    own_name = env.get("SLURMD_NODENAME") or socket.gethostname()
     if (rank := rendezvous.node_rank) is not None:
         digits = len(str(nodes - 1))  # so that the names sort by rank
-        yield Node(f"{rank:0{digits}}-{host}", hosts_coordinator=rank == 0)
+        yield Node(f"{rank:0{digits}}-{own_name}", hosts_coordinator=rank == 0)
         return
 
     is_host = rendezvous.is_host
@@ -146,11 +146,11 @@ def claim_node(rendezvous: Rendezvous, nodes: int) -> Iterator[Node]:
                     raise
 
         if number == 0:
-            yield Node(f"0-{host}", hosts_coordinator=True)
+            yield Node(f"0-{own_name}", hosts_coordinator=True)
         elif number == 1:
-            yield Node(host, hosts_coordinator=False)
+            yield Node(own_name, hosts_coordinator=False)
         else:
-            yield Node(f"{host}-{number}", hosts_coordinator=False)
+            yield Node(f"{own_name}-{number}", hosts_coordinator=False)
 
 
 def listen_address(rendezvous: Rendezvous) -> str:
@@ -175,6 +175,8 @@ def published_address(rendezvous: Rendezvous) -> str:
     """Return the first node's address for its own agent and for clients, or "" if its host name will do."""
     if routable := [address for address in local_addresses(rendezvous.host) if not ip_address(address).is_loopback]:
         return routable[0]
+    # The endpoint is `localhost`, say, or another machine that forwards to this one. The host name will do if it
+    # resolves to this machine, which in a container it may not.
     return "" if local_addresses(socket.gethostname()) else LOOPBACK
 
 

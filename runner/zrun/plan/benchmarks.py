@@ -89,7 +89,7 @@ def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
     intra_rows = rows_of("intra")
     inter_rows = rows_of("inter")
     intra, latency_intra_s = fit_link(intra_rows, ranks_per_node) if intra_rows else (0.0, 0.0)
-    inter, latency_inter_s = fit_link(inter_rows, nodes) if inter_rows else (0.0, 0.0)
+    inter_per_rank, latency_inter_s = fit_link(inter_rows, nodes) if inter_rows else (0.0, 0.0)
 
     return Measurement(
         host=host,
@@ -100,7 +100,7 @@ def parse_measurement(output: Mapping[str, Any], host: str) -> Measurement:
         latency_intra_s=latency_intra_s,
         rows=intra_rows + inter_rows,
         nodes=nodes,
-        inter=inter * ranks_per_node,
+        inter=inter_per_rank * ranks_per_node,
         latency_inter_s=latency_inter_s,
     )
 

@@ -3,6 +3,9 @@
 Usage: `model_probe.py MODEL LOSS OUT`, where LOSS may be empty. The result goes to the file OUT as JSON, because the
 user's code may print. This runs in the job's interpreter, so it depends only on torch and must not import zrun.
 
+A *wrap unit* is a module that FSDP would shard and gather as a whole. In a model with `stages[i].layers[j]`, the units
+can be the layers, or the stages, which are called *superblocks* here.
+
 The forward pass uses fake tensors. They allocate no memory, but operators dispatch as on a real device.
 """
 
@@ -27,7 +30,7 @@ def import_callable(reference: str) -> Callable[..., Any]:
 
 
 def find_module_lists(model: nn.Module, *, outermost: bool) -> list[nn.ModuleList]:
-    """Return the innermost ModuleLists, which hold layers, or the outermost, which may hold *superblocks* of layers."""
+    """Return the innermost ModuleLists, which hold layers, or the outermost, which may hold superblocks of layers."""
     module_lists = [
         module for module in model.modules() if isinstance(module, nn.ModuleList) and list(module.parameters())
     ]

@@ -84,8 +84,10 @@ def _table(block: Block) -> str:
     lines = ["| Field | Value | Default | Meaning |", "|---|---|---|---|"]
     for field in block.fields:
         if not isinstance(field.kind, Block) or field.required:  # the other blocks have their own sections
+            # `(docs/reference/faults.md)` becomes the link `([details](faults.md))`.
             meaning = re.sub(r"\(docs/reference/(\S+)\)", r"([details](\1))", field.doc)
             cells = (f"`{field.name}`", _name_value(field.kind.expects), _default(block, field), meaning)
+            # A bar within a cell, as in `auto | never`, would end the cell.
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
 

@@ -82,6 +82,7 @@ def load_job(
     # JOB is the field table, which describes every field of a job.
     root = apply_overrides(normalize(root, JOB), overrides, JOB, problems)
     secrets = list_secrets(root)
+    # The file's variables go into the job's `env`, where `-e` overrides them. Secrets stay out, since `env` is stored.
     env_options = {name: value for name, value in (env_file or {}).items() if name not in secrets} | env_options
     redactor = Redactor(caller.get(name, "") for name in secrets)  # keeps the secrets' values out of all messages
 
@@ -175,6 +176,7 @@ def _root(source: Source, problems: Problems) -> MappingNode | None:
     except BadYaml as bad:
         problems.found.append(bad.problem)
         return None
+    # An empty file counts as a job without fields, so that the errors name the missing ones.
     if isinstance(root, Scalar) and root.empty:
         return MappingNode(root.span)
     if not isinstance(root, MappingNode):
@@ -192,6 +194,7 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
 
     workdir = folder / spec.workdir
     python = spec.python
+    # A path such as `.venv/bin/python` is relative to the workdir. A bare name such as `python3` is left to PATH.
     if python is not None and "/" in python:
         python = str(workdir / python)
     resume = spec.checkpoint.resume
@@ -204,6 +207,7 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     restart_node = root.get("restart")
     if isinstance(restart_node, MappingNode) and restart_node.get("policy") is None:
         values = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
+        # A field without a value, such as a bare `rules:`, asks for nothing.
         asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in values)
         if asks_for_restarts:
             restart = replace(restart, policy="on-failure")

@@ -53,11 +53,12 @@ class DumpTarget:
     """A rank to collect diagnostics from."""
 
     worker: WorkerRecord
+    """The rank's own process, which torchrun calls a worker. It is not one of a DataLoader's workers."""
     dump_file: Path
     """The file to which the rank appends its stacks on the dump signal."""
     recent_collectives: list[CollectiveRecord]
-    """Its recent collectives."""
     last_lines: list[str]
+    """The end of the rank's output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +92,7 @@ async def take_stacks(targets: Sequence[DumpTarget], folder: Path, node: str, re
     living = [target for target in targets if target.worker.alive and target.worker.pid]
     taken = TakenStacks()
     for target in targets:
+        # A dead rank cannot be asked, but one that crashed, as with SIGSEGV, has left a stack in its dump file.
         if target not in living and (stack := fatal_stack(target.dump_file)):
             taken.own[target.worker.rank] = stack
 
@@ -177,9 +179,9 @@ async def stack_of(target: DumpTarget) -> str:
 
 
 def _is_gil_blocked(worker: WorkerRecord) -> bool:
-    """Whether native code holds the rank's GIL."""
-    beat_at = worker.heartbeat.watcher_ran_at if worker.heartbeat is not None else 0.0
-    return beat_at > 0.0 and time.monotonic() - beat_at >= BLOCKED_S
+    """Whether native code holds the rank's GIL, which shows in that the watcher has run before, but not lately."""
+    watcher_ran_at = worker.heartbeat.watcher_ran_at if worker.heartbeat is not None else 0.0
+    return watcher_ran_at > 0.0 and time.monotonic() - watcher_ran_at >= BLOCKED_S
 
 
 async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
@@ -193,11 +195,12 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     began = grew_at = time.monotonic()
     size = size_before
     while time.monotonic() < began + _dump_timeout_s(target.worker):
+        # The rank has begun to write, and has since stopped.
         if size != size_before and time.monotonic() >= grew_at + QUIET_S:
             break
         await asyncio.sleep(QUIET_S / 5)
-        if (newer := _size(target.dump_file)) != size:
-            size = newer
+        if (new_size := _size(target.dump_file)) != size:
+            size = new_size
             grew_at = time.monotonic()
 
     if size == size_before:
@@ -259,7 +262,7 @@ def _facts(target: DumpTarget, now: float) -> dict[str, Any]:
         "wchan": procfs.read_or_empty(procfs.PROC / f"{worker.pid}/wchan").strip() or None,
         "exit_code": worker.exit_code,
         "signal": worker.signal,
-        # The `in_flight_error` is an exception that was seen in flight, and that the script might still have handled.
+        # Without a final report, show the exception that was propagating, although the script might have caught it.
         "last_words": worker.error_report or worker.in_flight_error,
     }
 

@@ -27,10 +27,10 @@ class Event(msgspec.Struct, gc=False):
     """An event of Chrome's trace format. Times are in microseconds."""
 
     name: str = ""
-    cat: str = ""
+    cat: str = ""  # the category
     pid: int | str = 0
     tid: int | str = 0
-    ts: float = 0.0
+    ts: float = 0.0  # the start
     dur: float = 0.0
 
 

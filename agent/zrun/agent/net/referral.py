@@ -2,9 +2,7 @@
 
 In a torchrun command for several nodes, that port is all that the nodes know of each other, and the script expects
 torch's store on it. The coordinator therefore listens elsewhere. Between attempts, which is when nodes join, the first
-node's agent answers on the port with the referral that a standby coordinator gives.
-
-That referral is an HTTP 503 whose header names the coordinator's address.
+node's agent answers on the port with a *referral*: an HTTP 503 whose header names the coordinator's address.
 """
 
 import contextlib
@@ -33,7 +31,9 @@ class Referral:
 
     def poll(self, coordinator: str) -> None:
         """Listen if the port is free, and refer waiting clients to the port in the URL `coordinator`."""
-        with contextlib.suppress(OSError):  # the store has not exited yet, or nobody else is waiting
+        # Two errors are expected. `create_server` fails while the last attempt's store still holds the port, and the
+        # next poll tries again. `accept` fails once no more clients are waiting, which ends the loop.
+        with contextlib.suppress(OSError):
             if self._listener is None:
                 family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
                 self._listener = socket.create_server((self._host, self._port), family=family, backlog=_MAX_CLIENTS)
@@ -59,7 +59,7 @@ class Referral:
 
 
 def _answer(client: socket.socket, port: int | None) -> bool:
-    """Send the referral if the client's request has arrived, and return whether the client is done.
+    """Send the referral if the client's request has arrived, and return whether the connection can be closed.
 
     The referral normally names the local address of this connection. If the user has chosen another network for the
     ranks, it names this node's address on that network.
@@ -78,5 +78,5 @@ def _answer(client: socket.socket, port: int | None) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        pass
+        pass  # for example, the client has hung up
     return True

@@ -90,6 +90,8 @@ class LoopResume:
             if error.code in NOT_RESTORABLE and not isinstance(error, FrozenMissingError):
                 raise RefusalError(f"the models or optimizers are not as they were saved ({error})") from None
             raise
+        # The chosen state may be damaged, so that the saver has loaded an older one or none. An older one is of no use
+        # in this attempt, whose loop skips to the chosen state's position.
         if restored is None or restored.run_state["step"] != self.values["step"]:
             raise CheckpointError(
                 f"zrun's state of step {self.values['step']} turned out to be unusable",
@@ -133,7 +135,7 @@ class LoopResume:
             self.repeated_steps = None
             verifier_of(self._rank).repeated_steps_check = None
         elif step >= repeats.last_step:
-            # The ranks have nothing more to settle. The verifier keeps `repeated_steps_check`, to compare later steps' samples.
+            # The ranks have nothing more to settle. The verifier keeps its reference, to compare later steps.
             self.repeated_steps = None
             if repeats.matching_step_count and self._rank.rank == 0:
                 steps = (

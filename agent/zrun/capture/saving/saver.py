@@ -57,7 +57,6 @@ class LoopSaver(Saver, DiskPolicy):
 
         self._training_id = ""
         self._has_arrived = False
-        """All ranks are at the top of the step loop."""
         self._snapshot_delay: EverySeconds | None = None
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
         self._started_at = time.monotonic()
@@ -104,6 +103,7 @@ class LoopSaver(Saver, DiskPolicy):
         # From time to time, check whether the script has written a checkpoint of its own.
         if self._script_saves.timer.due(step):
             has_saved = self._script_saves.poll_for_new_save()
+            # While snapshots are delayed, none is affordable, and a restart may have to use the script's save.
             self._owes_snapshot |= has_saved and self._snapshot_delay is None
 
         is_wanted = self._state_saver.save_is_due() or self._precedes_failure() or self._owes_snapshot
@@ -125,7 +125,8 @@ class LoopSaver(Saver, DiskPolicy):
             "training": self._training_id,
             "attempt": self._rank.attempt,
             "step": self._training.step,
-            # `iteration_marks` has the position of each nested loop. With `step_s`, a resume weighs the cost of repeating steps.
+            # A resume skips to this position of the outermost loop. With `step_s`, it weighs the cost of repeating
+            # steps.
             "position": {"outermost": self._loop_state.iteration_marks[:1], "step_s": step_s},
         }
 
@@ -222,4 +223,5 @@ class LoopSaver(Saver, DiskPolicy):
         return not self._ranks.on_any_rank(not self._sequence.cache.check_disk_room())
 
     def has_room(self) -> bool:
+        """Return whether no write has found the disk full. This does not measure the free space. Collective."""
         return not self._ranks.on_any_rank(self._sequence.cache.was_full)

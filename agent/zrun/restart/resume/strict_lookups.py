@@ -47,11 +47,12 @@ def _strict_lookup(checkpoint: str, has_kind: Callable[[int], bool]) -> Callable
     def look_up(original: Callable[..., bool], /, *args: Any, **kwargs: Any) -> bool:
         answer = original(*args, **kwargs)
         path = args[0] if args else None
+        # A "yes" is reliable, and paths outside the checkpoint are left alone.
         if answer or not isinstance(path, str) or not Path(path).is_relative_to(checkpoint):
             return answer
 
-        # The status is None only if the path is really absent. After any other error, `read_or_fail_attempt` tries again, and raises
-        # UnreadableError if the storage still fails.
+        # The status is None only if the path is really absent. Any other error is retried, and raises UnreadableError
+        # if the storage still fails.
         status = reads.read_or_fail_attempt(path, lambda: reads.find_status(Path(path)))
         return status is not None and has_kind(status.st_mode)
 

@@ -1,5 +1,8 @@
 """Decides which candidate value of the script's resume option an attempt tries. Pure.
 
+Say that the script has `--resume`, and zrun cannot tell whether that expects the checkpoint's file or its folder. Each
+is then a candidate.
+
 A round tries each value in turn, and then its first one again, since that may have failed by chance. It begins with the
 value that has worked last. If its last try fails too, the job ends, and the user's next launch begins a new round.
 """
@@ -21,6 +24,7 @@ class TryOutcome(Enum):
     The first time, that is more likely a fault than a wrong value.
     """
     STOPPED = auto()
+    """The attempt ended for another reason, such as a preemption, which says nothing about the value."""
 
 
 class Try(NamedTuple):
@@ -40,6 +44,7 @@ def next_try(outcomes: Iterable[TryOutcome], count: int) -> Try:
     has_died_once = False
     for outcome in outcomes:
         if outcome is TryOutcome.TRAINED:
+            # This value works, so a new round begins with it.
             round_start = round_start + failed_tries
             failed_tries = 0
             has_died_once = False
@@ -48,5 +53,6 @@ def next_try(outcomes: Iterable[TryOutcome], count: int) -> Try:
             failed_tries = (failed_tries + 1) % (count + 1)
             has_died_once = False
         else:
+            # After a stop or a first death, the same value is tried again.
             has_died_once |= outcome is TryOutcome.DIED
     return Try((round_start + failed_tries) % count, last=failed_tries == count)

@@ -4,7 +4,8 @@ A *mark* is the stream's state before one batch, from which a resume can continu
 Each worker has its own copy of the stream, and so contributes one *part* of the mark.
 
 The caller's `Track` counts the batches of a pass over the loader, says when a mark is due, and keeps the marks. After
-its `give_up`, it has an *obstacle*, which is the reason why no marks can be taken.
+its `give_up`, it has an *obstacle*, which is the reason why no marks can be taken. A resume without a mark has
+to read the earlier batches again.
 """
 
 # ruff: noqa: SLF001 - torch's iterators have no public attributes
@@ -60,12 +61,14 @@ class InWorkers(Source):
         # `_rcvd_idx` is the number of the next batch that torch will return.
         answer = pool.stream_states.pop(iterator._rcvd_idx - 1, None)
         if answer is None:
+            # This batch was either prefetched before the request, or follows the last part (8 or 12 above).
             self._complete(track)
         elif answer.part is None:
             # The worker could not take its stream's state.
             self._mark = None
             track.give_up(answer.obstacle)
         elif not track.obstacle:
+            # The first part begins the mark. Parts that arrive after another worker has failed are useless.
             self._mark = self._mark or Mark(track.position, [], digest, track.read_s)
             self._mark.parts.append(answer.part | {"seed": pool.seed})
             self._cost_s = max(self._cost_s, answer.cost_s)

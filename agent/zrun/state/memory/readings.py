@@ -93,6 +93,7 @@ class AgreedCosts:
         """Add the previous meeting to the total. If all ranks are ready, add their other costs too."""
         meeting_s = -worst.negated_meeting_s
         self._spent_s += meeting_s
+        # Until all are ready, the ranks keep reporting these costs, so adding them earlier would count them twice.
         if not worst.not_ready:
             self._spent_s += worst.uncharged_s
             self._setup_s += worst.setup_s
@@ -107,6 +108,7 @@ class AgreedCosts:
             slot_lent=bool(worst.lent_newer if worst.unsealed else worst.lent_older),
             worst_measurements=Measurements(
                 step_s=worst.step_s,
+                # Without a finished snapshot on every rank, the cost of one is unknown.
                 cost_s=None if worst.unsealed else self._last_snapshot_s,
                 node_bytes=worst.bytes,
                 overlapped_s=worst.overlapped_s,

@@ -21,7 +21,9 @@ from zrun.state.resume.managed_state import ManagedTraining
 from zrun.watch.rank.context import current_rank
 
 _KEPT: Final = 4
+"""How many of its newest positions each rank keeps. A resume from an older checkpoint finds none."""
 _storage: Final = functools.cache(StorageThread)
+"""Returns the one thread that writes these files, which is created at the first call."""
 
 
 def _path(managed: ManagedTraining, step: int, rank: int) -> Path | None:
@@ -31,7 +33,7 @@ def _path(managed: ManagedTraining, step: int, rank: int) -> Path | None:
 
 
 def save(managed: ManagedTraining, step: int, position: dict[str, Any]) -> None:
-    """Store this rank's position after the framework's `step`. Stalled storage does not hold the training up."""
+    """Store this rank's position after the framework's `step`. While the storage is stalled, it is dropped."""
     if (path := _path(managed, step, current_rank().rank)) is not None and not _storage().stalled_s:
         with suppress(OSError, CheckpointError):
             text = packing.pack({"ranks": current_rank().world_size, "position": position})
@@ -58,6 +60,7 @@ def load(managed: ManagedTraining, step: int, *, is_resized: bool = False) -> di
 
 
 def _read(path: Path | None, *, any_size: bool) -> dict[str, Any] | None:
+    """Return the stored position. Unless `any_world_size`, one from another number of ranks counts as missing."""
     if path is not None:
         with suppress(OSError, ValueError, CheckpointError):
             saved = packing.unpack(reads.retry(functools.partial(read_plain, path)))

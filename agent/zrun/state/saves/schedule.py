@@ -64,7 +64,7 @@ class CheckpointSchedule:
         settings = self._settings
         # Release an initial checkpoint that was held back for the first step.
         self._checkpointer.start_writing()
-        self._frozen.step_done()
+        self._frozen.step_done()  # writes some more of the frozen weights, which are stored once for all checkpoints
         self._clock.step_done()
 
         if not settings.save_every_auto:
@@ -73,10 +73,12 @@ class CheckpointSchedule:
                 self._reports.warn_on_rank_zero(warning)
             return self._cadence.due(step)
 
-        # A step that `checkpoint.keep.every` retains is saved even if no timed save is due.
+        # A step that `checkpoint.keep.every` retains is saved even if no timed save is due. This is not done under
+        # Trainer or Lightning, which write checkpoints of their own.
         is_retained_step = False
         if not self._training.saves_for_framework:
             is_retained_step = EverySteps(settings.keep_every_steps).due(step)
+        # The countdown knows nothing of `lead_s`. So if a save may come early, the clock has to be asked as well.
         may_be_due = self._cadence.due(step) or lead_s > 0
         return (may_be_due and self._is_still_due(find_other_save, lead_s)) or is_retained_step
 

@@ -32,6 +32,9 @@ class StreamPass:
         it fails                                batches 0 to 99 are read and dropped
         it fails, and the order has changed     dropping may end early, and the next batch then counts as number 100
 
+    In the last case the pass *gives up*. A stream that shuffles without a seed, for example, now yields other batches
+    than the trained ones, so dropping 100 of them would only cost time.
+
     The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
     """
 
@@ -140,6 +143,7 @@ class StreamPass:
             with self._reading(position):
                 batch = next(self._batches, END)
             if batch is END:
+                # A further read after the end has a higher position, so only the first one counts.
                 self.end = position if self.end is None else self.end
                 return position, END
 

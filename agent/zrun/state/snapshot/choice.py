@@ -59,7 +59,8 @@ def choose(reports: Sequence[RankReport], disk: DiskSurvey) -> list[Choice]:
     choices = [Choice(key, is_local=True) for key in local]
 
     scattered = {key for report in reports for key in report.scattered if key not in local}
-    # At an equal step the checkpoint may be newer, because the script may have saved again after its loop.
+    # At an equal step the checkpoint may be newer, because the script may have saved again after its loop. That is
+    # ruled out only if the checkpoint was written from this very snapshot.
     ahead_of_disk = [key for key in scattered if key.step > checkpoint_step or list(key) == disk["written"]]
     ahead_of_disk.sort(key=lambda key: key.newest_first_key)
     choices += [Choice(key, is_local=False) for key in ahead_of_disk[:_MAX_ASSEMBLED]]
@@ -68,9 +69,11 @@ def choose(reports: Sequence[RankReport], disk: DiskSurvey) -> list[Choice]:
     eligible = []
     for choice in choices:
         attempt, step = choice.key
-        # A snapshot is overtaken once a later attempt has resumed from an earlier step.
+        # Say that attempt 1 took a snapshot at step 120, but attempt 2 resumed from step 100. That snapshot is then
+        # *overtaken*: it belongs to a history that the job has abandoned.
         if step >= checkpoint_step and overtaken_by(attempt, step, resumed_steps) is None:
             eligible.append(choice)
+    # The highest step comes first. At an equal step, a local snapshot wins, because it needs no transfer.
     return sorted(eligible, key=lambda choice: (choice.key.step, choice.is_local, choice.key.attempt), reverse=True)
 
 

@@ -42,12 +42,17 @@ class Omission:
         return shard.name in self._names and bool(shard.local) and shard.end > shard.start
 
     def content_id(self, shard: StoredShard, source: OpenFile) -> str | None:
-        """Return the id of a candidate that need not be written. Raises OSError if `source` cannot be read."""
+        """Return a candidate's id if it can be omitted, or None if it must be written.
+
+        Raises OSError if `source` cannot be read.
+        """
         try:
             frozen = _identify(shard, source)
             is_known = frozen.content_id in self._in_files or self._stored.locate(frozen) is not None
+            # If neither a note nor the store has it, search the base model's files, which is slower.
             return frozen.content_id if is_known or self.files.read(frozen) is not None else None
-        except (MemoryError, RuntimeError):  # writing it needs less memory
+        except (MemoryError, RuntimeError):
+            # Identifying a shard takes a whole copy in memory. If that fails, it is written, which needs less.
             return None
 
 

@@ -20,7 +20,7 @@ from zrun.watch.rank.consensus import Consensus
 
 Snapshot = AssembledSnapshot | GatheredSnapshot
 Gathered = dict[SnapshotKey, GatheredSnapshot]
-"""What a preview has assembled across nodes, for the restore that follows it."""
+"""The snapshots assembled across nodes so far. A search that only looks at the state leaves them for the restore."""
 
 
 class SnapshotSearch:
@@ -98,7 +98,7 @@ class SnapshotSearch:
             # No snapshot can be trusted, because the storage may have something newer.
             if any(report.complete or report.scattered for report in reports):
                 raise UnreadableError(f"{directory} could not be read: {disk['error']}")
-            return []
+            return []  # there is no snapshot, so the disk makes no difference to this search
 
         self.has_checkpoint = disk["newest"] is not None
         self.incomplete_reasons = describe_incomplete(reports, disk)

@@ -86,7 +86,7 @@ class ReadQueue:
             self.finish()
             self._claim(target)
             if self._staging is None or size > len(self._staging):
-                self._staging = None  # free it first
+                self._staging = None  # free the old buffer first, so that the two never exist together
                 self._staging = torch.empty(max(size, _STAGING_BYTES), dtype=torch.uint8, device="cpu")
 
         staged = self._staging[self._staged_bytes : self._staged_bytes + size]
@@ -115,7 +115,11 @@ class ReadQueue:
         self._staged_bytes = 0
 
     def _claim(self, target: torch.Tensor) -> None:
-        """Wait for the queued reads if one writes the same storage. Overlapping tensors must be written in order."""
+        """Wait for the queued reads if one writes the same storage. Then note the storage as being written.
+
+        Tensors that overlap, such as tied weights, must be written in order.
+        """
+        # A tensor on a device needs no claim: only the calling thread copies to it, in the order of the reads.
         if target.is_cpu:
             storage = target.untyped_storage().data_ptr()
             if storage in self._storages:

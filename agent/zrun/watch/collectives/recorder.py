@@ -42,7 +42,11 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 def count_anew(rank: RankContext) -> None:
-    """Forget the collectives so far, because the rank has new peers, whose counts begin at 1."""
+    """Forget the collectives so far, because the rank has new peers, whose counts begin at 1.
+
+    That happens when a script that has run alone starts further ranks.
+    """
+    # A rank that has never entered a collective has nothing to forget.
     if _installed and rank.heartbeat is not None and rank.heartbeat.collective_entered_at():
         _begin_again(rank)
         rank.heartbeat.forget_collectives()

@@ -48,6 +48,7 @@ class _TrainHook:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._installed: tuple[Patches, Guard] | None = None
+        """What `attach` needs. It stays None if the hook on `Module.train` is not in use."""
         self._is_attached = False
 
     def install(self, patches: Patches, guard: Guard) -> None:
@@ -67,6 +68,7 @@ class _TrainHook:
     def _on_train(self, model: Any, mode: bool = True, *_: Any, **__: Any) -> None:
         steps = self._steps
         if steps.is_evaluating:
+            # `train(False)` is the same as `eval()`, and so does not end the evaluation.
             if mode and self._training.in_training_thread() and _is_trained(steps, model):
                 steps.end_evaluation()
         elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:

@@ -119,6 +119,7 @@ class Profiler:
             if request:
                 self._begin(request)
         elif recording.thread == threading.get_ident():
+            # Only the steps of the thread that began the recording count, because no other thread could end it.
             recording.steps += 1
             if recording.steps >= profiles.steps_of(recording.request):
                 self._end("")
@@ -225,7 +226,7 @@ class Profiler:
 
     def script_starts(self, original: Callable[..., Any], profile: Any, /) -> Any:
         result = self.give_way(original, profile)
-        if not self._is_switching:
+        if not self._is_switching:  # zrun's own start passes through this hook too
             self._scripts_profiles.add(profile)
         return result
 

@@ -107,6 +107,7 @@ class SigtermHandler(SignalPipe):
             ask_preemption(self._rank)
             return
         self._workers.terminate()
+        # A script with a handler of its own gets no deadline here, because that handler may be saving.
         if self._is_installed() and self._end_at is None:
             self._end_at = time.monotonic() + _UNWIND_S
 
@@ -122,6 +123,7 @@ class SigtermHandler(SignalPipe):
         """Give the script its signal now if a stop comes after a Session's loop, when no step will save any more."""
         rank = self._rank
         has_trained = rank.has_flag(Flag.USES_SESSION) and left_the_loop(rank)
+        # A rank that has reported an error, or has already stopped at a safe point, exits without the signal.
         is_ending = rank.reported_error_serial or rank.has_flag(Flag.STOPPED_SAFE)
         if has_trained and not is_ending and awaited_signal(rank):
             leave_exit_to_script(rank)
@@ -135,12 +137,14 @@ class SigtermHandler(SignalPipe):
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
     def _is_installed(self) -> bool:
+        """Whether `handle` is the current handler, which the script may have replaced with its own."""
         return signal.getsignal(signal.SIGTERM) == self.handle
 
     # Around a fork
 
     def _block(self) -> None:
         """Block SIGTERM during a fork, until the child has reset its handler."""
+        # The call returns the previous mask. If the script had blocked SIGTERM itself, it must stay blocked afterwards.
         self._is_blocked_for_fork = signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
     def _unblock(self) -> None:

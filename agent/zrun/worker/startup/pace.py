@@ -89,7 +89,7 @@ class Pacer:
         self._charged_ran_s = 0.0
         self._charged_waited_s = 0.0
         self._is_hurried = False
-        """The shim has been heard from, so there are no more pauses."""
+        """For example, a restart needs this standby now. There are no more pauses after that."""
 
     def pause(self) -> None:
         """Call between small pieces of work."""
@@ -110,7 +110,8 @@ class Pacer:
 
     def _read_idle_s(self) -> float:
         """Return the idle time of the standby's CPUs."""
-        # Processes with a low priority yield to the standby, so their time counts as idle, unless it is one of them.
+        # _NICE is the time of processes with a low priority. A standby with a low priority competes with them. Any
+        # other standby displaces them, so for it that time counts as idle.
         has_low_priority = os.nice(0) > 0
         columns = (_IDLE, _IOWAIT) if has_low_priority else (_NICE, _IDLE, _IOWAIT)
         rows = map(str.split, (PROC / "stat").read_text().splitlines())

@@ -5,8 +5,8 @@ agent's frames to the cluster, and the other sends what the cluster has queued o
 when it stops, and the agent connects again.
 
 A node outlives its agents. Each start of an agent has a new `boot` id, which tells a restart from a reconnection. The
-node's `NodeEntry` holds its latest report. Times of contact are taken from `cluster.silence_clock`, a clock that leaves out
-the coordinator's own stalls.
+node's `NodeEntry` holds its latest report. Times of contact are taken from `cluster.silence_clock`, a clock that leaves
+out the coordinator's own stalls.
 
 The last section recovers a job's secrets from the agents after the coordinator has restarted.
 """
@@ -160,7 +160,6 @@ def register_connection(cluster: Cluster, hello: Hello) -> Link:
         )
     elif node_entry.boot != hello.boot:
         # The agent has restarted. Journal the progress of the node's jobs before its old report is dropped.
-        # `jobs_by_node` has, for each node, the names of the jobs that may use it.
         for name in sorted(cluster.jobs_by_node.get(node_entry.node, set()) & cluster.unfinished_jobs.keys()):
             cluster.record_progress(cluster.unfinished_jobs[name])
         node_entry = node_entry.for_restarted_agent(hello.boot, cluster.silence_clock.now, cluster.clock.now())
@@ -198,6 +197,7 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
             cluster.log.error(
                 "agent report failed", node=link.node, why=f"{type(error).__name__}: {error}", exc_info=error
             )
+        # The coordinator has closed the link itself, for example because the agent has opened a new one.
         elif link.closed_because:
             why = link.closed_because
             code = TRY_AGAIN_LATER
@@ -275,6 +275,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
         case Profiled(name, profile):
+            # The answer replaces the pending request, but only if it comes from the node that was asked.
             request = cluster.jobs[name].profiles.get(profile.name) if name in cluster.jobs else None
             if request is not None and request.node == link.node:
                 cluster.jobs[name].profiles[profile.name] = profile
@@ -284,6 +285,7 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
 
 def unregister_connection(cluster: Cluster, link: Link, why: str) -> None:
     """Unregister a connection. The periodic sweep decides whether the node is lost."""
+    # The agent has reconnected already, and its new connection must stay registered.
     if cluster.agent_links.get(link.node) is not link:
         return
     del cluster.agent_links[link.node]

@@ -1,7 +1,8 @@
 """Journals the jobs' progress from their heartbeats, once per job rather than once per report.
 
 A job's completed step follows from the *rows* of all its nodes, one for each rank's heartbeat. Scanning them at every
-node's report would be too slow for a large job. So `Cluster.handle_beat` only notes the sender, and `check` looks later.
+node's report would be too slow for a large job. So `Cluster.handle_beat` only notes the sender, and `check` looks
+later.
 
 `job.event_summary` sums up the events that the job's state machine has received, so that none is emitted twice.
 """
@@ -30,7 +31,6 @@ class ProgressChecks:
         self._inspect_node = inspect_node
         self._emit = emit
         self.heartbeat_sender_by_job: dict[str, NodeEntry] = {}
-        """Job -> a node that has sent a heartbeat for it since the last `check`."""
         self._progress_errors = JobErrorGuard(cluster.log, "progress check failed")
 
     def check(self) -> None:
@@ -47,8 +47,8 @@ class ProgressChecks:
                     self._cluster.on_job_changed(name)
 
     def _has_current_report(self, node_entry: NodeEntry) -> bool:
-        # The serial is 0 if the node has reconnected but not reported yet. It would then wrongly look idle.
-        # And if its agent has restarted since the heartbeat, the table has a new entry for it.
+        # The node must have reported since it reconnected (until then the serial is 0), or it would wrongly look idle.
+        # And the entry must still be the table's: an agent that has restarted since the heartbeat has a new one.
         return bool(node_entry.report_serial) and self._cluster.node_table.nodes.get(node_entry.node) is node_entry
 
     def _node_to_inspect(self, name: str, sender: NodeEntry) -> NodeEntry | None:
@@ -65,7 +65,8 @@ class ProgressChecks:
 
         awaits_first_step = journaled.started != attempt.number
         is_progress_old = now - journaled.verified_at >= VERIFY_EVERY_S
-        # Scans of a large attempt's rows are rate-limited.
+        # Progress is journaled at the first step, and then periodically. Any node will do to trigger that scan of all
+        # rows. For a large attempt, the scans are rate-limited.
         if (awaits_first_step or is_progress_old) and journaled.may_scan_rows(len(attempt.assignments), now):
             return sender
         return None
@@ -91,7 +92,7 @@ def _node_with_unexplained_failure(job: JobRecord, attempt_number: int) -> str |
     A failure may be explained by a *roll call*, which compares the collectives that the ranks have reached.
     """
     journaled = job.event_summary
-    is_explained = journaled.rolled == attempt_number
+    is_explained = journaled.rolled == attempt_number  # this attempt's roll call has been journaled
     if is_explained:
         return None
     for node, failed_attempt in journaled.failures:

@@ -59,6 +59,7 @@ class LeaseFile:
         try:
             ours = self._path.read_text().startswith(self._owner_id)
         except FileNotFoundError:
+            # If both files are gone, someone has deleted the folder. If only the lease is, a contender has removed it.
             ours = self._guarded is not None and not self._guarded.exists()
         if not ours:
             self._on_lost()

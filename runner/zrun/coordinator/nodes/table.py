@@ -43,7 +43,7 @@ class NodeEntry:
     """The same moment on the *machine clock*, which the jobs' state machines use."""
     connected: bool = True
     is_declared_silent: bool = False
-    """Whether the node has been declared silent. Its next report resets this."""
+    """The node's next report resets this."""
     disconnected_at: float | None = None
     """When its connection ended, on the silence clock; None while it is connected."""
     disconnect_reason: str = ""
@@ -141,11 +141,13 @@ class NodeEntry:
         if job_report is None:
             return {}
 
-        standings: dict[int, list[GroupPosition]] = {}
+        positions_by_rank: dict[int, list[GroupPosition]] = {}
         for rank, positions in job_report.standings.items():
             with contextlib.suppress(ValueError):
-                standings[int(rank)] = unpack_positions(positions, job_report.previous_collectives.get(rank, []))
-        return standings
+                positions_by_rank[int(rank)] = unpack_positions(
+                    positions, job_report.previous_collectives.get(rank, [])
+                )
+        return positions_by_rank
 
     # The ranks' progress. A job's rows arrive packed into one *block* of bytes.
 
@@ -173,8 +175,8 @@ class NodeEntry:
 
     def completed_step_of(self, job: str, attempt: int) -> int | None:
         """Return the newest step completed by all local ranks (0 for none), or None if there are no rows."""
-        ranks, done = self.rank_count_and_step(job, attempt)
-        return done if ranks else None
+        rank_count, step = self.rank_count_and_step(job, attempt)
+        return step if rank_count else None
 
     def pace_of(self, job: str, attempt: int) -> Pace | None:
         """Return the local ranks' pace in this attempt, or None if there are no rows."""
@@ -202,7 +204,7 @@ class NodeEntry:
         return {*self._last_with_rows, *(self.report.jobs if self.report is not None else ())}
 
     def store_report(self, job: str, report: JobReport) -> None:
-        """Keep a report that did not arrive over the connection, for display."""
+        """Keep a report for display only, such as one that an agent left on disk while the coordinator was away."""
         self._last_with_rows[job] = report
 
     def forget(self, job: str) -> None:
@@ -216,10 +218,7 @@ class NodeTable:
         self.nodes: dict[str, NodeEntry] = {}
 
     def take(self, report: NodeReport, heard: float, came: float) -> NodeEntry | None:
-        """Store a report and return its node; None if the report is stale or from another incarnation.
-
-        `heard` is its time of arrival on the silence clock, and `came` is the same moment on the machine clock.
-        """
+        """Store a report and return its node; None if the report is stale or from another incarnation."""
         node_entry = self.nodes.get(report.node)
         if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.report_serial:
             return None
@@ -230,7 +229,7 @@ class NodeTable:
         return node_entry
 
     def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
-        """Like `replace_report`, but for a beat."""
+        """Like `take`, but for a beat."""
         node_entry = self.nodes.get(node)
         # A beat needs a full report to update, so the node's serial must not be 0. It must also be newer.
         if node_entry is None or not 0 < node_entry.report_serial < serial:

@@ -54,12 +54,14 @@ async def _with_keepalives(events: Events) -> Events:
     while True:
         next_event = asyncio.ensure_future(anext(events, None))
         try:
+            # `wait` returns (done, pending), and `done` is empty after a timeout.
             while not (await asyncio.wait({next_event}, timeout=KEEPALIVE_S))[0]:
                 yield _KEEPALIVE
             if (text := next_event.result()) is None:
                 return
             yield text
         except BaseException:
+            # The client has gone, for example. A generator cannot be closed while a task is running it.
             if next_event.done():
                 await events.aclose()
             else:

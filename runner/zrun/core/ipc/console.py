@@ -1,4 +1,6 @@
-"""The protocol between a shim and the console process, which shows the ranks' output in the torchrun form.
+"""The protocol between a shim and the console process, which shows the ranks' output.
+
+It is used when zrun is called in torchrun's place, as in `zrun --nproc-per-node 2 train.py`.
 
 The console listens on the abstract Unix socket that ZRUN_CONSOLE names. It greets each shim with one line of JSON, the
 `Channel` of each local rank's stdout and stderr, and attaches its own three standard streams. The shim then sends
@@ -20,6 +22,7 @@ STDERR: Final = 2
 PAUSE: Final = b"p"
 RESUME: Final = b"r"
 _HEADER: Final = struct.Struct("<IIIBI")
+"""Begins each frame: the four fields of its `Source`, and the length of its data."""
 _CREDENTIALS: Final = struct.Struct("iII")
 """The pid, uid and gid that SO_PEERCRED returns."""
 
@@ -41,6 +44,7 @@ class Source:
     rank: int
     local_rank: int
     stream: int
+    """The descriptor's number: 1 for stdout, or 2 for stderr."""
 
 
 def encode_frame(source: Source, data: bytes) -> bytes:

@@ -61,6 +61,7 @@ def serve(offer: Offer) -> None:
                     # Descriptors can only be sent together with at least one byte of data.
                     socket.send_fds(connection, [b"!"], offer.numbers)
 
+    # The supervisor's children must not inherit them. The rank fetches its own copies.
     for number in offer.numbers:
         os.set_inheritable(number, False)
     threading.Thread(target=answer, name="descriptors", daemon=True).start()

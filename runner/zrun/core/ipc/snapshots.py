@@ -8,9 +8,9 @@ header's checksum. A slot without a valid seal is incomplete. A *mirror* is a co
 
 A file's `kind` says which of a rank's files it is. For rank 3 and the kind `slot-a`, the names are:
 
-    file_name    zrun-memory-3-slot-a
-    its link     /memfd:zrun-memory-3-slot-a (deleted)
-    label        rank-3.slot-a
+    file_name             zrun-memory-3-slot-a
+    its link in /proc     /memfd:zrun-memory-3-slot-a (deleted)
+    snapshot_file_name    rank-3.slot-a
 """
 
 import fcntl
@@ -48,12 +48,12 @@ def parse_link(link: str) -> tuple[int, str] | None:
 
 
 def snapshot_file_name(rank: int, kind: str) -> str:
-    """Return the file's name in manifests and peer requests."""
+    """Return the file's *label*, which is its name in manifests and peer requests."""
     return f"rank-{rank}.{kind}"
 
 
 def parse_label(name: str) -> tuple[int, str]:
-    """Parse a label into (rank, kind). Raises ValueError."""
+    """Parse a label such as `rank-3.slot-a` into (rank, kind). Raises ValueError."""
     rank, _, kind = name.removeprefix("rank-").partition(".")
     return int(rank), kind
 
@@ -125,7 +125,7 @@ class _SlotContent(TypedDict, total=False):
     finite_loss: bool | None
     """Whether the rank's newest loss was finite, if it had one."""
     frozen: FrozenNote | None
-    """None if a checkpoint must be complete."""
+    """None if a checkpoint that is written from this slot must include the frozen tensors."""
 
 
 class SlotHeader(_SlotContent):

@@ -26,10 +26,11 @@ def add_gpu_figures(evidence: Evidence, job: Job, failure: Failure) -> None:
     steps = find_gpu_steps(job, failure)
     fillers = find_fillers(figures, steps)
     option = _ALLOCATOR_OPTION.search(failure.message or "")
-    # The remedy for fragmentation is this option, so it is advised only if torch suggests it and it is still off.
+    # The remedy for fragmentation is this option. There is none to offer if torch does not suggest it, or it is on.
     if option is None or failure.measurements.get("expandable_segments"):
         fillers.discard(Filler.FRAGMENTATION)
-    if job.quarantined and Sign.REPEATS in evidence.signs:  # the next batch has not fitted either
+    # zrun has skipped (quarantined) a batch, and the error came back. So one unusually large batch is not the cause.
+    if job.quarantined and Sign.REPEATS in evidence.signs:
         fillers.discard(Filler.LARGER_STEP)
 
     evidence.signs |= fillers

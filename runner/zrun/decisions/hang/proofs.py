@@ -1,7 +1,7 @@
 """The hang detector's checks that prove a hang at once: a stopped rank, an early exit, and a failed communicator.
 
-`live_ranks` are the ranks that have not finished. Each has its latest heartbeat as `row`, and its time without progress
-as `no_progress_s`. A rank `awaits_peers` if it is `is_in_collective` a collective, or in one of zrun's own exchanges among the ranks.
+`live_ranks` are the ranks that have not finished. Each has its latest heartbeat as `row`. A rank `awaits_peers` if it
+is in a collective, or in one of zrun's own exchanges among the ranks.
 """
 
 from collections import Counter
@@ -35,8 +35,9 @@ def check_stopped(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> 
 
     rest = [observed for observed in live_ranks if observed not in stopped]
     stopped_by_node = Counter(observed.node for observed in stopped)
-    # A node's only rank says nothing about its node.
+    # A node is frozen if it has several ranks, and all are stopped. If its only rank is stopped, the rank is blamed.
     frozen = {node for node, count in stopped_by_node.items() if count > 1} - running_nodes
+    # The message blames nodes only if every stopped rank is on a frozen one, and the job has several.
     are_whole_nodes = frozen == set(stopped_by_node) and len({observed.node for observed in live_ranks}) > 1
     diagnosis = Diagnosis("node-frozen" if are_whole_nodes else "stopped", stopped, rest)
 
@@ -60,8 +61,10 @@ def _is_stopped_while_others_run(observed: ObservedRank, running_nodes: set[str]
     row = observed.row
     if row.state != "T":
         return False
+    # Another rank of the same node runs, or has run since this one was stopped.
     if RowFlag.NODE_OTHERS_RUN in row.flags or observed.node in running_nodes:
         return row.stopped_s >= STOPPED_S
+    # The whole node is stopped. If all others are too, the job was suspended, as by Slurm, which is no hang.
     return bool(running_nodes) and row.stopped_s >= NODE_STOPPED_S
 
 
@@ -70,13 +73,16 @@ def _in_same_collective(ranks: Sequence[ObservedRank], waiting: Sequence[Observe
 
     The heartbeats are compared too, because a stop is reported before all ranks' positions in their groups are.
     """
-    places = {observed.collective_label for observed in waiting}
-    entries = {(observed.row.coll_op, observed.row.collectives_entered) for observed in waiting}
+    labels = {observed.collective_label for observed in waiting}
+    entered_collectives = {(observed.row.coll_op, observed.row.collectives_entered) for observed in waiting}
     return [
         observed
         for observed in ranks
         if observed.is_in_collective
-        and (observed.collective_label in places or (observed.row.coll_op, observed.row.collectives_entered) in entries)
+        and (
+            observed.collective_label in labels
+            or (observed.row.coll_op, observed.row.collectives_entered) in entered_collectives
+        )
     ]
 
 
@@ -99,6 +105,7 @@ def check_early_exit(
     since_exit_s = now - max(context.histories[row.rank].finished_at for row in finished_rows)
     if since_exit_s < window:
         return None
+    # Every other rank must have spent the whole window in one wait. Otherwise it may still be finishing its work.
     shortest_wait_s = min(min(observed.no_progress_s, observed.row.coll_age_s) for observed in live_ranks)
     if shortest_wait_s < window:
         return None

@@ -47,6 +47,7 @@ class Suspicion:
 
     event: Suspected
     culprits: frozenset[int]
+    """The suspects: the ranks that seem to cause the hang, and do not merely wait."""
     no_progress_s: Mapping[int, float]
     """Seconds without progress, when reported, of each rank whose progress withdraws the suspicion.
 
@@ -87,7 +88,7 @@ class Suspicion:
             return any(
                 observed.no_progress_s < SLOW_S for rank, observed in live_ranks.items() if rank not in self.culprits
             )
-        # A quiet time that has become shorter has started over since the report.
+        # A time without progress that is now shorter than in the report has started over, so the rank has moved.
         return any(
             observed.no_progress_s < self.no_progress_s[observed.rank] and observed.row.state != "T"
             for observed in suspects
@@ -108,12 +109,13 @@ def build_suspicion(
     """
     first = diagnosis.culprits[0]
     ranks = [observed.rank for observed in diagnosis.culprits]
+    # A rank that a signal has stopped (state T) is explained by that, whatever its GPU does.
     on_device = any(observed.device_stalled and observed.row.state != "T" for observed in diagnosis.culprits)
 
-    # The event names the first culprit's batch and node, unless that would mislead. The host of a stalled GPU has run
-    # ahead to a later batch. If the diagnosis is `ambiguous`, its culprits are only candidates, so in a deadlock or
-    # mismatch (only those have `one_rank_per_side`) the first is an arbitrary one.
+    # The event names the first culprit's batch, except in two cases. The host of a stalled GPU has run ahead to a later
+    # batch. And if ranks disagree, as in a deadlock, and it is unclear which side is wrong, the first is arbitrary.
     batch_is_evidence = not on_device and not (diagnosis.one_rank_per_side and diagnosis.ambiguous)
+    # Likewise, it names no node if the culprits are only candidates (`ambiguous`), and are on several nodes.
     several_nodes = diagnosis.ambiguous and any(observed.node != first.node for observed in diagnosis.culprits)
 
     # For a mismatch, leave out the reasons that the text already gives.
@@ -136,12 +138,12 @@ def build_suspicion(
         ambiguous=diagnosis.ambiguous,
         on_device=on_device,
         timeout_s=context.collective_wait_limit.seconds,
-        # Whether a culprit stalls in the script's own code. The `unblocked_culprits` culprits seem to wait for no collective or
-        # device, but one that `is_certainly_blocked`, in a blocking call or a meeting, still runs none of that code.
+        # Whether a culprit may be stalled in the script's own code, such as a long evaluation. Even one that seems
+        # unblocked is not, if it is in a meeting or in a blocking call.
         own_code=not context.uses_session
         and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits),
         sides=list(diagnosis.one_rank_per_side),
     )
 
-    quiet_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}
-    return Suspicion(structs.replace(event, **fields), frozenset(ranks), quiet_s)
+    no_progress_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}
+    return Suspicion(structs.replace(event, **fields), frozenset(ranks), no_progress_s)

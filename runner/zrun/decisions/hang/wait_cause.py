@@ -1,13 +1,12 @@
 """The input and the result of the search for why ranks wait in collectives (wait_graph.py and mismatches.py).
 
-A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. `is_caller_blocked` means that the caller
-is known to be blocked there. If that collective is #8, the other fields are:
+A `GroupPosition` is a rank's newest collective in one group, numbered by `sequence`. If that is #8, its fields are:
 
-    Unfinished        inside    oldest    first_unfinished
-    none              False     None      #8
-    #8                True      None      #8
-    #6, #7 and #8     True      #6        #6
-    #8, overtaken     False     #8        #8
+    Unfinished        is_inside_collective    oldest_unfinished    first_unfinished
+    none              False                   None                 #8
+    #8                True                    None                 #8
+    #6, #7 and #8     True                    #6                   #6
+    #8, overtaken     False                   #8                   #8
 
 A collective is *overtaken* if the rank has since finished a later one in another group, as with `async_op=True`.
 """
@@ -28,7 +27,14 @@ Standings = Mapping[int, Sequence[GroupPosition]]
 class WaitCause:
     """The cause of a wait.
 
-    `kind` is not-arrived, behind, deadlock, mismatched, stalled-in-collective or inconclusive.
+    `kind` is one of:
+
+        not-arrived             the culprits are in no collective, while others wait for them
+        behind                  the culprits are stuck in another collective, while others wait for them
+        deadlock                the culprits wait for each other in a cycle
+        mismatched              the culprits have called collectives that do not fit together
+        stalled-in-collective   all members have arrived, and yet the collective does not finish
+        inconclusive            the heartbeats do not show who is at fault
     """
 
     kind: str
@@ -38,7 +44,7 @@ class WaitCause:
     certain: bool = False
     """In a deadlock or mismatch, every culprit is blocked until the others arrive."""
     one_rank_per_side: tuple[int, ...] = ()
-    """In a deadlock or mismatch, one rank of each party."""
+    """Set in a deadlock or mismatch. A side, or *party*, is the ranks that agree, such as all that call broadcast."""
 
 
 def split_into_parties(

@@ -6,7 +6,7 @@ For example, rank 0 is in all_reduce #8 of group A, in which rank 1 has only rea
 group B, in which rank 2 has only reached #4. Rank 2 is in no collective, so it is the culprit, and has `not-arrived`.
 
 The input, `standings`, has a GroupPosition for each rank and group: the rank's newest collective there, its `sequence`
-number, and whether the rank is still `inside` it.
+number, and whether the rank is still inside it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -73,8 +73,8 @@ def find_wait_cause(standings: Standings) -> WaitCause | None:
     chain_ends = sorted({rank for ranks in awaited_ranks.values() for rank in ranks if not graph.awaited_by(rank)})
     outside = tuple(rank for rank in chain_ends if rank not in inside)
 
-    # Ranks that have called different collectives prove a hang, which ends the attempt at once. So that is held back
-    # while an awaited rank that has no part in it is outside all collectives, because that rank may be saving.
+    # Ranks that have called different collectives prove a hang, which ends the attempt at once. That is reported only
+    # if every awaited rank outside the collectives is part of the mismatch. Any other such rank may be saving.
     mismatch = prove_mismatch(standings)
     if mismatch is not None and set(outside) <= set(mismatch.culprits):
         return mismatch
@@ -144,8 +144,8 @@ def _find_overtaken(standings: Standings) -> WaitCause | None:
     """Report the collectives that ranks have left pending, if any. Call this only if no rank is inside a collective.
 
     With `async_op=True`, a rank may start a collective, and then finish a later one in another group. The first one
-    remains as `position.oldest_unfinished`. The script may leave it pending for as long as it likes, or may be blocked in wait()
-    for it. The heartbeat does not show which, so the cause is inconclusive.
+    remains as `position.oldest_unfinished`. The script may leave it pending for as long as it likes, or may be blocked
+    in wait() for it. The heartbeat does not show which, so the cause is inconclusive.
     """
     pending = {
         rank: position.oldest_unfinished

@@ -11,7 +11,7 @@ from zrun.spec.job import JobSpec
 
 
 class EventContext:
-    """The handling of one event. `now` is machine time in seconds, and `number` is the event's journal number.
+    """The handling of one event. `now` is the job machine's time in seconds, and `number` is its journal number.
 
     `JobMachine.handle` creates one for each event, and passes it to every handler. The methods change the job at once.
     Anything outside the job, such as a file or a log line, is added to `actions` for the coordinator to do afterwards.
@@ -65,15 +65,18 @@ class EventContext:
             self.job.timers.pop(name, None)
 
     def open_incident(self, fault: FaultClass, headline: str, *, suspicion: bool = False) -> Incident:
-        """Open an incident, first closing any earlier one from which the job has not recovered."""
+        """Open an incident, first closing any earlier one from which the job has not recovered.
+
+        A `suspicion` is a stall that may still end by itself, so the attempt keeps running.
+        """
         previous_incident = self.job.open_incident
-        number = len(self.job.incidents) + 1
+        incident_number = len(self.job.incidents) + 1
         if previous_incident is not None:
             how = "stalled" if suspicion else "also failed"
-            self.close_incident(f"attempt {self.job.attempt} {how}: see incident {number}")
-        incident = Incident(number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
+            self.close_incident(f"attempt {self.job.attempt} {how}: see incident {incident_number}")
+        incident = Incident(incident_number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
         self.job.incidents.append(incident)
-        self.actions.append(OpenIncident(number, incident.attempt, fault, headline, suspicion, self.number))
+        self.actions.append(OpenIncident(incident_number, incident.attempt, fault, headline, suspicion, self.number))
         return incident
 
     def update_incident(self, incident: Incident) -> None:
@@ -96,6 +99,6 @@ class EventContext:
         self.close_incident(f"the job ended {stage.upper()}: {reason}")
         self.job.timers.clear()
         self.job.pending_stop = None
-        self.job.gone_by = None
+        self.job.gone_by = None  # the end of a preemption's grace period
         self.job.ended_at = self.now
         self.actions.append(FinishJob(self.job.state, reason, self.job.timed_out, self.number))

@@ -143,6 +143,7 @@ def _shared_keys(
     """Return the keys that the status and the verdict share. Without `now`, only journaled progress counts."""
     rows = _rows(nodes)
     accounts = {rank: account for node in nodes.values() for rank, account in node.time_accounts.items()}
+    # `now` is None for the verdict, which must not change with each heartbeat or as time passes.
     live_rows = [] if now is None else rows
     until = job.ended_at if now is None else now
 
@@ -180,6 +181,7 @@ def _shared_keys(
         "bad_losses": bad_losses_view(job),
         "findings": findings_view(job),
         "time": time_view(job_account(accounts)) if accounts else None,
+        # The first is what zrun skips because it has caused faults. The second is what the user has asked to skip.
         "skipped_data": {entry: data for entry, data in job.skipped_data.items() if entry in job.quarantined},
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
@@ -252,6 +254,7 @@ def reached_step(job: Job, reported: int) -> int:
     """Return the step that every rank has `reported`, falling back to the journaled step."""
     if reported or (current := job.latest_attempt) is None:
         return reported
+    # No step is reported, as just after a restart. If this attempt has none in the journal either, use the job's best.
     return max(current.completed, current.resumed_step or 0) or job.best_step
 
 
@@ -262,6 +265,7 @@ def _step(job: Job, rows: Sequence[RankRow]) -> int:
 
 def _completed_step(rows: Sequence[RankRow]) -> int:
     """Return the step that all ranks have completed. A row has the step that its rank is in, unless it has finished."""
+    # STEPPING is set once a rank has completed a step.
     if not rows or any(RowFlag.STEPPING not in row.flags for row in rows):
         return 0
     return min(row.step if RowFlag.FINISHED in row.flags else row.step - 1 for row in rows)
@@ -272,9 +276,9 @@ def _attempts(
 ) -> list[AttemptStatus]:
     """Return all attempts, updating the latest from rank rows, which are newer than the journal."""
     view = past.attempts(job, now, wall_clock)
-    begun = min((row.step for row in rows), default=0)
-    if view and begun:
-        view[-1]["last_step"] = max(view[-1]["last_step"] or 0, begun)
+    begun_step = min((row.step for row in rows), default=0)
+    if view and begun_step:
+        view[-1]["last_step"] = max(view[-1]["last_step"] or 0, begun_step)
         view[-1]["completed_step"] = max(view[-1].get("completed_step") or 0, _completed_step(rows)) or None
     return view
 

@@ -6,9 +6,11 @@ zrun.formats.checkpoint.probe ACTION URL [ARGS]`, with these actions:
     leave NAME: write a marker and remove older ones.
     seen NAME SECONDS: wait for a marker to appear.
 
-The first node leaves a marker and the others wait for it, which shows that all nodes see the same store.
+The first node leaves a marker and the others wait for it, which shows that all nodes see the same store. Markers
+are small files in CONTROL, zrun's own folder within the checkpoint directory.
 
-The output is one JSON line with the keys {"error", "hint"}, {"made"} or {"seen"}.
+The output is one JSON line. From `scan`, it has "made": the job, name and time of each checkpoint. From the other
+actions, it has the boolean "seen". After a failure, it has "error" and "hint".
 """
 
 import json

@@ -22,6 +22,7 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     if job is not None and number is None and job.isdecimal():
         number = int(job)  # `zrun incidents 2` refers to the newest job
         job = None
+    # If JOB is a whole command, the text shows the launch that is running below it. JSON is always of JOB itself.
     target = find(job, coordinator) if as_json else find_training(job, coordinator)
     if "incidents" not in (status := target.status_json()):  # this node has only its own part of the run directory
         raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")
@@ -72,6 +73,6 @@ def summary(incident: IncidentSummary) -> str:
 
 
 def _cost(incident: IncidentSummary) -> str:
-    """Format as `detected in 0.0s, recovered in 0.4s, 3 steps lost`. A pause shows how it ended."""
+    """Format as `detected in 0.0s, recovered in 0.4s, 3 steps lost`. For a suspected hang, say how it ended."""
     outcome = without_cause(incident["resolution"] or "open", incident["headline"])
     return console.one_line(outcome if incident["suspicion"] else ", ".join(summarize_cost(incident)) or outcome)

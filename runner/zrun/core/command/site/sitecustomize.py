@@ -60,6 +60,7 @@ def _is_lightning_job(words):
     it runs in a forked child, and this process imports nothing.
     """
     is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
+    # Spare the fork if Lightning is not installed, or if there is no script: a prompt, `python -` or `python -c`.
     if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
         return False
 
@@ -107,7 +108,7 @@ def _watch():
         return
     try:
         workdir = os.getcwd()
-    except OSError:
+    except OSError:  # the working directory has been deleted
         return
 
     sys.meta_path.insert(0, _Finder(workdir))

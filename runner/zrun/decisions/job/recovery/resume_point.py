@@ -163,7 +163,8 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
     zrun_is_saving = (
         protection.saver == "zrun" and job.latest_attempt is not None and not job.latest_attempt.state_refused
     )
-    # Once the job is over, zrun will save nothing more. If the script has saved, explain why that does not help.
+    # If zrun saves this loop, its first save is simply still to come. The exception is a job that is over and has a
+    # save of the script: the later branches then explain why that save does not help.
     if zrun_is_saving and not (job.has_ended and save is not None):
         obstacle = Obstacle.NOT_SAVED_YET
         advice = "" if job.has_ended else f"`zrun save {job.job}` saves it now."
@@ -193,6 +194,7 @@ def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
 
 def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> str:
     """Advise the user to name the arguments with which the script resumes. `save.arguments` is zrun's guess."""
+    # Name the setting as the user would write it: in a job file, or on a torchrun-style command line.
     setting = "restart.args: " if spec.torchrun is None else "--restart-args="
     if spec.restart.args:
         return f"Check that {setting.rstrip(':= ')} makes the script load it."
