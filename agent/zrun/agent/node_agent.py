@@ -118,7 +118,7 @@ class Agent:
         self._watches_stdin = bool(config.given_token)
         """A launcher that has passed the token on stdin keeps that open, so its end shows that the launcher is gone."""
         self._is_launcher_gone = False
-        self._connected_at = time.monotonic()
+        self._last_connected_at = time.monotonic()
         self._reachability = Reachability(self._log, alone=config.is_only_node())
         """Tracks the contact with the coordinator and with the other nodes."""
         # The local address of each new connection shows on which network the other agents can reach this one.
@@ -139,8 +139,8 @@ class Agent:
         self._node_command = NodeCommand.from_env()
         """Set if this node has joined through a torchrun-style command of its own, which waits for this agent."""
         self._idle_timeout_s = self._node_command.patience_s if self._node_command else math.inf
-        """How long an idle agent waits for the coordinator, counted from its last message at `_heard_at`."""
-        self._heard_at = time.monotonic()
+        """How long an idle agent waits for the coordinator, counted from `_last_message_at`."""
+        self._last_message_at = time.monotonic()
         self._requeue = config.requeue
         """Whether to exit as preempted after SIGTERM, so that the scheduler starts this agent again."""
         self._has_other_slurm_nodes = env.get("SLURM_JOB_NUM_NODES", "1") != "1"
@@ -151,7 +151,7 @@ class Agent:
 
         # The shutdown
         self._shutdown_deadline: float | None = None
-        self._term_at = 0.0
+        self._last_sigterm_at = 0.0
         self._gave_up_on_coordinator = False
         self._is_first_node_replaced = False
         """Whether a new first node has taken over, with a coordinator that knows nothing of this agent's attempt."""
@@ -260,10 +260,10 @@ class Agent:
 
     def _on_term(self) -> None:
         """Begin a graceful shutdown: jobs save and stop within their grace period. A second signal kills them."""
-        previous_term_at = self._term_at
-        self._term_at = time.monotonic()
+        previous_sigterm_at = self._last_sigterm_at
+        self._last_sigterm_at = time.monotonic()
         if self._shutdown_deadline is not None:
-            if self._term_at - previous_term_at > DUPLICATE_SIGNAL_S:
+            if self._last_sigterm_at - previous_sigterm_at > DUPLICATE_SIGNAL_S:
                 self.end("received a second termination signal")
             return
 
@@ -310,8 +310,10 @@ class Agent:
     def _check_orphaned(self, now: float) -> None:
         """Shut down an agent started over ssh once both its launcher and the coordinator are gone."""
         if self._client.connected:
-            self._connected_at = now
-        elif self._is_launcher_gone and self._shutdown_deadline is None and now - self._connected_at > ORPHAN_TIMEOUT_S:
+            self._last_connected_at = now
+            return
+        is_orphaned = self._is_launcher_gone and now - self._last_connected_at > ORPHAN_TIMEOUT_S
+        if is_orphaned and self._shutdown_deadline is None:
             self._log.warning("agent orphaned", why="both the launcher and the coordinator are gone")
             self._on_term()
 
@@ -320,7 +322,7 @@ class Agent:
         if self._shutdown_deadline is None or self._gave_up_on_coordinator:
             return
         left_s = self._shutdown_deadline - now
-        waited_s = now - max(self._term_at, self._connected_at)
+        waited_s = now - max(self._last_sigterm_at, self._last_connected_at)
         if waited_s >= min(COORDINATOR_WAIT_S, left_s / 4):
             self._gave_up_on_coordinator = True
             for job in self._jobs.values():
@@ -396,7 +398,7 @@ class Agent:
 
     def _end_if_first_node_is_gone(self, now: float) -> None:
         """End an idle agent that has joined through a command of its own, if the first node is silent or replaced."""
-        if now - self._heard_at > self._idle_timeout_s:
+        if now - self._last_message_at > self._idle_timeout_s:
             self.end(f"the first node has not answered for {self._idle_timeout_s:g} s")
         elif self._is_first_node_replaced:
             self.end("the first node was replaced")  # the node's command joins again
@@ -404,7 +406,7 @@ class Agent:
     # Messages from the coordinator
 
     def _on_message(self, message: Down) -> None:
-        self._heard_at = time.monotonic()
+        self._last_message_at = time.monotonic()
         match message:
             case Order():
                 self._apply_order(message)

@@ -41,19 +41,19 @@ class SizeTerms:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._mark_step = 0
-        self._mark_time = 0.0
+        self._early_step = 0
+        self._early_step_at = 0.0
 
     def poll(self, at_boundary: bool) -> None:
         """Note the step and the time at the first call that comes between two steps."""
-        if at_boundary and not self._mark_step:
-            self._mark_step = training_of(self._rank).step
-            self._mark_time = time.monotonic()
+        if at_boundary and not self._early_step:
+            self._early_step = training_of(self._rank).step
+            self._early_step_at = time.monotonic()
 
     def describe(self) -> dict[str, int]:
         """Return the `ranks` of a save of this moment, and its `expendable_steps`: 1,800 if a step takes 2 s."""
         expendable_steps = 0
-        steps = training_of(self._rank).step - self._mark_step
-        if self._mark_step and steps > 0:
-            expendable_steps = int(_MOST_LOST_S * steps / (time.monotonic() - self._mark_time))
+        steps = training_of(self._rank).step - self._early_step
+        if self._early_step and steps > 0:
+            expendable_steps = int(_MOST_LOST_S * steps / (time.monotonic() - self._early_step_at))
         return {"ranks": self._rank.world_size, "expendable_steps": expendable_steps}

@@ -85,9 +85,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         is_write = not is_open or args[2] & (os.O_WRONLY | os.O_RDWR)
         if is_write:
             _on_any_rank[0].note_file_written(os.fsdecode(name))
-        elif (
-            _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed_step()
-        ):  # before the first step
+        elif _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed_step():
+            # Settings are read during the set-up. An edit of a file that is first read after step 1 goes unnoticed.
             _on_first_rank[0].note_file_read(os.fsdecode(name))
 
     patches.on_audit_events(Guard("the audit of settings files", rank.warn).wrap(audit))

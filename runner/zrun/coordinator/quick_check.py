@@ -40,7 +40,9 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
     """Return whether the vectorized check lets a large attempt skip the full one."""
     watch = job.watchdog_state
     now = cluster.clock.now()
-    if watch.hang_detector is None or watch.attempt != current.number or now - watch.fully_checked_at >= FULL_CHECK_S:
+    if watch.hang_detector is None or watch.attempt != current.number:
+        return False  # this attempt has no detector yet, and the full check creates it
+    if now - watch.fully_checked_at >= FULL_CHECK_S:
         return False
     # A stop has a new deadline, which only the full check examines.
     if find_new_deadline(job) is not None:

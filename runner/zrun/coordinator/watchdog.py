@@ -45,7 +45,9 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
         return
     # A large attempt gets the full check only if the quick one leaves a doubt.
     if len(current.nodes) >= LARGE_NODES:
-        if hurried or not quick_check.is_due(job, cluster.clock.now()) or quick_check.is_healthy(cluster, job, current):
+        if hurried or not quick_check.is_due(job, cluster.clock.now()):
+            return
+        if quick_check.is_healthy(cluster, job, current):
             return
         job.watchdog_state.fully_checked_at = cluster.clock.now()
     _run_full_check(cluster, job, current)

@@ -86,13 +86,13 @@ def _table(block: Block) -> str:
         if not isinstance(field.kind, Block) or field.required:  # the other blocks have their own sections
             # `(docs/reference/faults.md)` becomes the link `([details](faults.md))`.
             meaning = re.sub(r"\(docs/reference/(\S+)\)", r"([details](\1))", field.doc)
-            cells = (f"`{field.name}`", _name_value(field.kind.expects), _default(block, field), meaning)
+            cells = (f"`{field.name}`", _short_type_name(field.kind.expects), _default(block, field), meaning)
             # A bar within a cell, as in `auto | never`, would end the cell.
             lines.append("| " + " | ".join(cell.replace(" | ", ", ") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
 
 
-def _name_value(expects: str) -> str:
+def _short_type_name(expects: str) -> str:
     """Shorten a type's description from error messages for the table: `a duration such as 90s` becomes `duration`."""
     name = re.sub(r"(duration|size) such as .*?(?=, or |$)", r"\1", expects)
     name = re.sub(r"^a number of \w+( or samples)?$", "number", name)
@@ -126,18 +126,18 @@ def _default(block: Block, field: Field) -> str:
     if value is REQUIRED:
         return "required"
     shown = field.kind.show(value)
-    return "" if shown is OMIT or shown is None else f"`{_flow(shown)}`"
+    return "" if shown is OMIT or shown is None else f"`{_inline_yaml(shown)}`"
 
 
-def _flow(value: Any) -> str:
+def _inline_yaml(value: Any) -> str:
     """Format a value as YAML on one line."""
     match value:
         case bool():
             return str(value).lower()
         case dict():
-            return "{" + ", ".join(f"{name}: {_flow(entry)}" for name, entry in value.items()) + "}"
+            return "{" + ", ".join(f"{name}: {_inline_yaml(entry)}" for name, entry in value.items()) + "}"
         case list():
-            return "[" + ", ".join(_flow(entry) for entry in value) + "]"
+            return "[" + ", ".join(_inline_yaml(entry) for entry in value) + "]"
         case _:
             return str(value)
 

@@ -206,9 +206,9 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
     restart = spec.restart
     restart_node = root.get("restart")
     if isinstance(restart_node, MappingNode) and restart_node.get("policy") is None:
-        values = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
+        restart_fields = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
         # A field without a value, such as a bare `rules:`, asks for nothing.
-        asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in values)
+        asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in restart_fields)
         if asks_for_restarts:
             restart = replace(restart, policy="on-failure")
 

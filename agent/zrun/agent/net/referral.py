@@ -15,7 +15,7 @@ from zrun.agent.host.networks import choose_address, networks
 from zrun.core import env
 from zrun.core.auth.leader import LEADER_HEADER
 
-_REQUEST_S: Final = 5.0
+_REQUEST_TIMEOUT_S: Final = 5.0
 _MAX_CLIENTS: Final = 512
 
 
@@ -41,7 +41,7 @@ class Referral:
             while len(self._clients) < _MAX_CLIENTS:
                 client, _ = self._listener.accept()
                 client.setblocking(False)
-                self._clients[client] = time.monotonic() + _REQUEST_S
+                self._clients[client] = time.monotonic() + _REQUEST_TIMEOUT_S
 
         for client, deadline in list(self._clients.items()):
             if _answer(client, urlsplit(coordinator).port) or time.monotonic() >= deadline:

@@ -56,7 +56,7 @@ class LoopSaver(Saver, DiskPolicy):
         self._ranks = self._sequence.open()
 
         self._training_id = ""
-        self._has_arrived = False
+        self._are_all_at_safe_point = False
         self._snapshot_delay: EverySeconds | None = None
         """Delays the first snapshot until the time budget covers the digests of large data. None means no delay."""
         self._started_at = time.monotonic()
@@ -119,7 +119,7 @@ class LoopSaver(Saver, DiskPolicy):
 
     def enter_safe_point(self, *, can_save: bool) -> None:
         """Agree on whether this step can be saved, and prepare the values that describe its state. Collective."""
-        self._has_arrived = not self._ranks.on_any_rank(not can_save)
+        self._are_all_at_safe_point = not self._ranks.on_any_rank(not can_save)
         step_s = (time.monotonic() - self._started_at) / max(1, self._training.step - self._start_step)
         self._sequence.values = {
             "training": self._training_id,
@@ -132,7 +132,7 @@ class LoopSaver(Saver, DiskPolicy):
 
     def leave_safe_point(self) -> None:
         """Call after the step has ended."""
-        self._has_arrived = False
+        self._are_all_at_safe_point = False
         self._state_saver.begin_step()
         self._loop_state.leave_safe_point()
 
@@ -146,7 +146,7 @@ class LoopSaver(Saver, DiskPolicy):
 
     def snapshot(self, *, last: bool) -> None:
         """Take a snapshot if one is due, follows the script's own save, or precedes an expected failure."""
-        if not self._has_arrived or self._training.stop_step is not None:
+        if not self._are_all_at_safe_point or self._training.stop_step is not None:
             return  # the ranks are not at the safe point, or a stop is already under way
 
         if self._snapshot_delay is None:
@@ -176,7 +176,7 @@ class LoopSaver(Saver, DiskPolicy):
         """Write a checkpoint if one is requested or due. Away from the safe point, leave it to a later step."""
         if request is StopKind.NONE and not self._state_saver.save_due:
             return SaveStatus.NOT_SAVED
-        if not self._has_arrived:
+        if not self._are_all_at_safe_point:
             return SaveStatus.POSTPONED
         if request is StopKind.STOP and not self._advance_stop():
             return SaveStatus.NOT_SAVED
@@ -223,5 +223,5 @@ class LoopSaver(Saver, DiskPolicy):
         return not self._ranks.on_any_rank(not self._sequence.cache.check_disk_room())
 
     def has_room(self) -> bool:
-        """Return whether no write has found the disk full. This does not measure the free space. Collective."""
+        """Return False if a write has found the disk full, and it has shown no room since. Collective."""
         return not self._ranks.on_any_rank(self._sequence.cache.was_full)

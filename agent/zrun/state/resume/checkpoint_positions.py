@@ -53,17 +53,17 @@ def load(managed: ManagedTraining, step: int, *, is_resized: bool = False) -> di
 
     If the training `is_resized` to another number of ranks, each gets rank 0's, as from zrun's own state.
     """
-    position = _read(_path(managed, step, current_rank().rank), any_size=False)
+    position = _read(_path(managed, step, current_rank().rank), any_world_size=False)
     if position is None and is_resized:
-        position = _read(_path(managed, step, 0), any_size=True)
+        position = _read(_path(managed, step, 0), any_world_size=True)
     return position if all(managed.gather(position is not None)) else None
 
 
-def _read(path: Path | None, *, any_size: bool) -> dict[str, Any] | None:
+def _read(path: Path | None, *, any_world_size: bool) -> dict[str, Any] | None:
     """Return the stored position. Unless `any_world_size`, one from another number of ranks counts as missing."""
     if path is not None:
         with suppress(OSError, ValueError, CheckpointError):
             saved = packing.unpack(reads.retry(functools.partial(read_plain, path)))
-            if any_size or saved["ranks"] == current_rank().world_size:
+            if any_world_size or saved["ranks"] == current_rank().world_size:
                 return dict(saved["position"])
     return None

@@ -54,9 +54,9 @@ class StreamPass:
         self._generators = PrivateRng(plan.order_seeds)
 
         self._batches: Iterator[Any] = iter(())
-        self._fetched = 0
+        self._loader_position = 0
         """The position of the next batch that the loader will yield."""
-        self._delivered = plan.start
+        self._script_position = plan.start
         """The position after the last batch that the script has received."""
         self._fetched_ahead: tuple[int, Any] | None = None
         """The position and the batch that `has_next` has fetched ahead."""
@@ -88,9 +88,9 @@ class StreamPass:
         # Releases up to 0.5.0 saved the loader's own state.
         if saved.get("loader") is not None:
             self._cursor.load_unchecked([saved["loader"]], start)
-            self._fetched = start
+            self._loader_position = start
         elif self._cursor.seek(_seek_position(start), reset, self._reading):
-            self._fetched = _seek_position(start)
+            self._loader_position = _seek_position(start)
         self._progress = RereadProgress(start, self._cursor.outcome.reason)
         self._iterate()
 
@@ -102,7 +102,7 @@ class StreamPass:
     def read(self) -> Any:
         position, batch = self._fetched_ahead or self._fetch()
         self._fetched_ahead = None
-        self._delivered = position + 1
+        self._script_position = position + 1
         self._cursor.report_cost()
         return batch
 
@@ -119,7 +119,7 @@ class StreamPass:
         """
         return {
             "next": self._fetched_ahead and [self._fetched_ahead[0], sampled_digest(self._fetched_ahead[1])],
-            "streams": self._cursor.state_dict(_seek_position(self._delivered), self._delivered),
+            "streams": self._cursor.state_dict(_seek_position(self._script_position), self._script_position),
             "first_batches": self._first_batches.state_dict(),
         }
 
@@ -138,8 +138,8 @@ class StreamPass:
     def _fetch(self) -> tuple[int, Any]:
         """Return the next batch to train on, or END, with its position. Drops earlier and quarantined batches."""
         while True:
-            position = self._fetched
-            self._fetched += 1
+            position = self._loader_position
+            self._loader_position += 1
             with self._reading(position):
                 batch = next(self._batches, END)
             if batch is END:
@@ -158,9 +158,9 @@ class StreamPass:
 
     def _give_up_if_reordered(self) -> None:
         """Stop dropping batches if the stream's order has changed. Its next batch then counts as the plan's start."""
-        if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._fetched, self._plan.start):
+        if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._loader_position, self._plan.start):
             self.has_given_up = True
-            self._fetched = self._plan.start
+            self._loader_position = self._plan.start
 
 
 def _seek_position(batches: int) -> int:

@@ -36,16 +36,16 @@ class StoredRange:
 
 @dataclass(frozen=True, slots=True)
 class _Read:
-    """A queued read. Threads read its `parts` and feed `check`. `then` is called once the digest has been verified."""
+    """A queued read. Each future reads one part, and feeds `check`. `then` is called once the digest is verified."""
 
     source: StoredRange
     check: digests.SplitCheck
-    parts: list[Future[None]]
+    futures: list[Future[None]]
     then: Callable[[], object] | None
 
     def complete(self) -> None:
-        for part in self.parts:
-            part.result()
+        for future in self.futures:
+            future.result()
         if not self.check.passed():
             raise DamagedError(f"{self.source.what}: digest mismatch, the data is corrupt")
         if self.then is not None:
@@ -62,7 +62,7 @@ class ReadQueue:
         self._threads = min(threads, MAX_THREADS)
         self._pool: ThreadPoolExecutor | None = None
         self._reads: list[_Read] = []
-        self._storages: set[int] = set()
+        self._claimed_storages: set[int] = set()
         """The memory that the queued reads will write."""
         self._staging: torch.Tensor | None = None
         """The buffer of `read_staged`. Queued reads occupy its first `_staged_bytes`."""
@@ -102,7 +102,7 @@ class ReadQueue:
             self.close()
             raise
         self._reads = []
-        self._storages = set()
+        self._claimed_storages = set()
         self._staged_bytes = 0
 
     def close(self) -> None:
@@ -111,7 +111,7 @@ class ReadQueue:
             self._pool.shutdown(cancel_futures=True)
         self._pool = self._staging = None
         self._reads = []
-        self._storages = set()
+        self._claimed_storages = set()
         self._staged_bytes = 0
 
     def _claim(self, target: torch.Tensor) -> None:
@@ -122,9 +122,9 @@ class ReadQueue:
         # A tensor on a device needs no claim: only the calling thread copies to it, in the order of the reads.
         if target.is_cpu:
             storage = target.untyped_storage().data_ptr()
-            if storage in self._storages:
+            if storage in self._claimed_storages:
                 self.finish()
-            self._storages.add(storage)
+            self._claimed_storages.add(storage)
 
     def _start(self, source: StoredRange, into: torch.Tensor, then: Callable[[], object] | None) -> None:
         try:
@@ -132,16 +132,16 @@ class ReadQueue:
             threaded = self._threads > 1 and into.nbytes > _INLINE_BYTES
             if threaded:
                 self._pool = self._pool or ThreadPoolExecutor(self._threads, "zrun-read")
-                parts = [self._pool.submit(_read_part, source, into, part) for part in check.parts]
+                futures = [self._pool.submit(_read_part, source, into, part) for part in check.parts]
             else:
-                parts = []
+                futures = []
                 for part in check.parts:
                     _read_part(source, into, part)
         except BaseException:
             self.close()
             raise
 
-        self._reads.append(_Read(source, check, parts, then))
+        self._reads.append(_Read(source, check, futures, then))
         # This read is done, and no earlier one is pending. Finishing now lets the next read reuse the same part of the
         # staging buffer, while that is still in the CPU's cache.
         if not threaded and len(self._reads) == 1:

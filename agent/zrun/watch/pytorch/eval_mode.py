@@ -30,7 +30,7 @@ def on_eval(observers: Observers, model: Any) -> None:
     rank = observers.rank
     steps = observers.optimizer_steps
     # Only a step can turn into an evaluation. After the training, no `model.train()` would come to end it.
-    if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_trained(steps, model):
+    if observers.training.in_training_thread() and rank.phase()[0] is Phase.STEP and _is_being_trained(steps, model):
         rank.part(_TrainHook).attach()
         rank.enter_phase(Phase.EVAL)
         steps.is_evaluating = True
@@ -69,7 +69,7 @@ class _TrainHook:
         steps = self._steps
         if steps.is_evaluating:
             # `train(False)` is the same as `eval()`, and so does not end the evaluation.
-            if mode and self._training.in_training_thread() and _is_trained(steps, model):
+            if mode and self._training.in_training_thread() and _is_being_trained(steps, model):
                 steps.end_evaluation()
         elif self._training.source is StepSource.FRAMEWORK and self._rank.phase()[0] is Phase.FIRST_STEP:
             # A framework reports its evaluations itself. And Trainer calls `train` on every layer in every step, so the
@@ -80,7 +80,7 @@ class _TrainHook:
             self._is_attached = False
 
 
-def _is_trained(steps: OptimizerSteps, model: Any) -> bool:
+def _is_being_trained(steps: OptimizerSteps, model: Any) -> bool:
     """Return whether the model has more than half of the parameters of some optimizer."""
     parameter_ids = {id(parameter) for parameter in model.parameters()}
     return any(

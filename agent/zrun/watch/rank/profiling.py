@@ -65,7 +65,7 @@ class _Recording:
     profile: Any
     thread: int = field(default_factory=threading.get_ident)
     began_at: float = field(default_factory=time.monotonic)
-    peak_bytes: int = field(default_factory=_peak_bytes)
+    initial_peak_bytes: int = field(default_factory=_peak_bytes)
     steps: int = 0
     early_end_reason: str = ""
     """Why it has to end early, as another thread has found."""
@@ -94,9 +94,9 @@ class Profiler:
         self._last_request = 0
         self._recording: _Recording | None = None
         self._scripts_profiles: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._switching = threading.RLock()
+        self._switch_lock = threading.RLock()
         """Held while zrun starts or stops its profiler."""
-        self._is_switching = False
+        self._is_own_call = False
         """Set meanwhile, so that the hooks do not take zrun's own profiler for the script's."""
         # `hide_from_compiler` keeps torch.compile from tracing these functions.
         self._advance_hidden = dynamo.hide_from_compiler(self._guard.wrap(self._advance))
@@ -195,7 +195,7 @@ class Profiler:
             recording.early_end_reason = "the request was withdrawn"
         elif time.monotonic() - recording.began_at > LONGEST_S:
             recording.early_end_reason = f"a recording lasts at most {LONGEST_S:g} s"
-        elif _peak_bytes() - recording.peak_bytes > MOST_BYTES:
+        elif _peak_bytes() - recording.initial_peak_bytes > MOST_BYTES:
             recording.early_end_reason = "the rank's memory grew too much"
 
         # The handler is missing if another thread than the main one trains. `_advance` then ends the recording.
@@ -206,7 +206,7 @@ class Profiler:
         """Turn the recording off in a forked child. A loader's worker would otherwise collect events for ever."""
         recording = self._recording
         self._recording = None
-        self._switching = threading.RLock()
+        self._switch_lock = threading.RLock()
         if recording is not None:
             self._torch.autograd._enable_record_function(False)  # noqa: SLF001 - stopping would call into the device
 
@@ -214,9 +214,9 @@ class Profiler:
 
     def give_way(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """End the recording before the script opens a profiler."""
-        # The lock waits for another thread's start or stop. If `_is_switching` is still set, this is zrun's own call.
-        with self._switching:
-            recording = None if self._is_switching else self._recording
+        # The lock waits for another thread's start or stop. So `_is_own_call` can only be about this thread.
+        with self._switch_lock:
+            recording = None if self._is_own_call else self._recording
         if recording is not None:
             recording.early_end_reason = "the script has started its own profiler"
             self._end_hidden(recording.early_end_reason)
@@ -226,7 +226,7 @@ class Profiler:
 
     def script_starts(self, original: Callable[..., Any], profile: Any, /) -> Any:
         result = self.give_way(original, profile)
-        if not self._is_switching:  # zrun's own start passes through this hook too
+        if not self._is_own_call:  # zrun's own start passes through this hook too
             self._scripts_profiles.add(profile)
         return result
 
@@ -257,15 +257,15 @@ class Profiler:
         """
         heartbeat = None if self._rank.has_script_ended else self._rank.heartbeat
         previous_phase = self._rank.phase()
-        with self._switching, warnings.catch_warnings():
+        with self._switch_lock, warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            self._is_switching = True
+            self._is_own_call = True
             if heartbeat is not None:
                 heartbeat.enter_phase(Phase.OWN, name)
             try:
                 yield
             finally:
-                self._is_switching = False
+                self._is_own_call = False
                 if heartbeat is not None:
                     heartbeat.enter_phase(*previous_phase)
 

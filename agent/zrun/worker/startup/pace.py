@@ -23,7 +23,7 @@ from zrun.core.host.procfs import PROC, TICKS_S
 SHARE: Final = 0.01
 """The fraction of a busy CPU that standbys may take."""
 _PERIOD_S: Final = 1.0
-_GAPS: Final = 0.25
+_IDLE_WITHIN_STEPS: Final = 0.25
 """A CPU that is idle for no more than this share of the time counts as busy: those are the waits within a step."""
 # The columns of a CPU's line in /proc/stat.
 _NICE: Final = 2
@@ -68,8 +68,8 @@ class Pace:
         busy one 0.5. That earns 0.25 / 0.5 = 0.5 s of CPU time, which at 1 % cancels 50 s of pause.
         """
         idle_fraction = min(1.0, idle_s / self._needed_cpus / seconds)
-        usable_fraction = max(0.0, idle_fraction - _GAPS)
-        busy_fraction = max(_GAPS, 1 - idle_fraction)  # the floor keeps the ratio finite on an idle node
+        usable_fraction = max(0.0, idle_fraction - _IDLE_WITHIN_STEPS)
+        busy_fraction = max(_IDLE_WITHIN_STEPS, 1 - idle_fraction)  # the floor avoids a division by 0
         self._paid_until -= seconds * usable_fraction / busy_fraction / SHARE
 
 
@@ -88,12 +88,12 @@ class Pacer:
         # The kernel's two counts at the end of the previous pause.
         self._charged_ran_s = 0.0
         self._charged_waited_s = 0.0
-        self._is_hurried = False
-        """For example, a restart needs this standby now. There are no more pauses after that."""
+        self._has_heard_from_shim = False
+        """There are no more pauses after that, because a restart may need this standby at once."""
 
     def pause(self) -> None:
         """Call between small pieces of work."""
-        if self._is_hurried:
+        if self._has_heard_from_shim:
             return
         with contextlib.suppress(OSError, ValueError):
             ran_s, waited_s = _read_times()
@@ -102,9 +102,9 @@ class Pacer:
                 self._charged_ran_s, self._charged_waited_s = _read_times()
 
     def _sleep_until_paid(self) -> None:
-        while not self._is_hurried and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
+        while not self._has_heard_from_shim and (seconds := self._pace.sleep_s(time.monotonic(), time.time())):
             idle_before_s = self._read_idle_s()
-            self._is_hurried = hears_within(self._shim_socket, seconds)
+            self._has_heard_from_shim = hears_within(self._shim_socket, seconds)
             idle_s = self._read_idle_s() - idle_before_s
             self._pace.slept(seconds, idle_s - self._withheld_cpus * seconds)
 

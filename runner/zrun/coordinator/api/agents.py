@@ -75,8 +75,10 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
 
         # Unless the agent is back already, find out whether it has died.
         node_entry = cluster.node_table.nodes.get(link.node)
-        if node_entry is None or node_entry.boot != link.boot or node_entry.connected or socket.client is None:
-            return
+        if node_entry is None or socket.client is None:
+            return  # there is no node or no address to probe
+        if node_entry.boot != link.boot or node_entry.connected:
+            return  # a new agent has taken its place, or it has reconnected
         probe = asyncio.create_task(probe_agent(cluster, node_entry, socket.client.host))
         probes.add(probe)  # the loop holds only a weak reference to a task
         probe.add_done_callback(probes.discard)
@@ -213,21 +215,21 @@ async def _serve(cluster: Cluster, socket: WebSocket, link: Link) -> None:
 class _Throttle:
     """Throttles an agent that floods the coordinator, so that only its own connection backs up.
 
-    Each frame moves the time `_ahead` on by FRAME_S, and reading pauses while that time is in the future. It may lag
-    behind the present by BURST frames, which a quiet agent can therefore send at once.
+    Each frame moves the time `_paused_until` on by FRAME_S, and reading pauses while that time is in the future. It may
+    lag behind the present by BURST frames, which a quiet agent can therefore send at once.
     """
 
-    __slots__ = ("_ahead", "_now")
+    __slots__ = ("_now", "_paused_until")
 
     def __init__(self) -> None:
         self._now = asyncio.get_running_loop().time
-        self._ahead = 0.0
+        self._paused_until = 0.0
 
     def count_frame(self) -> float:
         """Count a frame and return how many seconds to pause reading."""
         now = self._now()
-        self._ahead = max(self._ahead, now - BURST * FRAME_S) + FRAME_S
-        return max(0.0, self._ahead - now)
+        self._paused_until = max(self._paused_until, now - BURST * FRAME_S) + FRAME_S
+        return max(0.0, self._paused_until - now)
 
 
 async def _read(cluster: Cluster, socket: WebSocket, link: Link) -> None:

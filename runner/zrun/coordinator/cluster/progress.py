@@ -76,8 +76,10 @@ class ProgressChecks:
         attempt = job.state.latest_attempt
         now = self._cluster.clock.now()
         # An attempt is `down` once its processes are gone.
-        if attempt is None or attempt.down or not job.event_summary.may_scan_rows(len(attempt.nodes), now):
+        if attempt is None or attempt.down:
             return
+        if not job.event_summary.may_scan_rows(len(attempt.nodes), now):
+            return  # a large attempt was scanned a moment ago, and the journal keeps that slightly older step
 
         job.event_summary.looked_at = now
         step = self._cluster.node_table.completed_step(job.id, attempt.number, attempt.nodes)

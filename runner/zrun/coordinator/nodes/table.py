@@ -24,7 +24,7 @@ class RowCache:
     report: NodeReport | None = None
     """The full report, merged with the beat."""
     rows: dict[tuple[str, int], list[RankRow]] = field(default_factory=dict)
-    done: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
+    rank_counts_and_steps: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     """How many ranks are here, and the newest step that all of them have completed."""
     paces: dict[tuple[str, int], Pace | None] = field(default_factory=dict)
 
@@ -92,10 +92,12 @@ class NodeEntry:
         self._beat = beat
         self._cache = None
 
-    def for_restarted_agent(self, boot: str, heard: float, came: float) -> "NodeEntry":
+    def for_restarted_agent(self, boot: str, silence_time: float, machine_time: float) -> "NodeEntry":
         """Return an entry for the agent's next incarnation, preserving the last rank rows."""
         self.replace_report(None)
-        return NodeEntry(self.node, boot, heard, came, absent_at=heard, _last_with_rows=self._last_with_rows)
+        return NodeEntry(
+            self.node, boot, silence_time, machine_time, absent_at=silence_time, _last_with_rows=self._last_with_rows
+        )
 
     # Reading the latest report
 
@@ -168,7 +170,7 @@ class NodeEntry:
 
     def rank_count_and_step(self, job: str, attempt: int) -> tuple[int, int]:
         """How many ranks of this attempt are here, and the newest step that all of them have completed."""
-        cache = self._row_cache().done
+        cache = self._row_cache().rank_counts_and_steps
         if (job, attempt) not in cache:
             cache[job, attempt] = count_completed(self.packed_rows(job, attempt))
         return cache[job, attempt]
@@ -217,26 +219,28 @@ class NodeTable:
     def __init__(self) -> None:
         self.nodes: dict[str, NodeEntry] = {}
 
-    def take(self, report: NodeReport, heard: float, came: float) -> NodeEntry | None:
+    def take(self, report: NodeReport, silence_time: float, machine_time: float) -> NodeEntry | None:
         """Store a report and return its node; None if the report is stale or from another incarnation."""
         node_entry = self.nodes.get(report.node)
         if node_entry is None or node_entry.boot != report.boot or report.serial <= node_entry.report_serial:
             return None
         node_entry.replace_report(report)
-        node_entry.reported_at = heard
-        node_entry.reported_at_machine_time = came
+        node_entry.reported_at = silence_time
+        node_entry.reported_at_machine_time = machine_time
         node_entry.is_declared_silent = False
         return node_entry
 
-    def take_beat(self, node: str, serial: int, beat: bytes, heard: float, came: float) -> NodeEntry | None:
+    def take_beat(
+        self, node: str, serial: int, beat: bytes, silence_time: float, machine_time: float
+    ) -> NodeEntry | None:
         """Like `take`, but for a beat."""
         node_entry = self.nodes.get(node)
         # A beat needs a full report to update, so the node's serial must not be 0. It must also be newer.
         if node_entry is None or not 0 < node_entry.report_serial < serial:
             return None
         node_entry.take_beat(serial, beat)
-        node_entry.reported_at = heard
-        node_entry.reported_at_machine_time = came
+        node_entry.reported_at = silence_time
+        node_entry.reported_at_machine_time = machine_time
         node_entry.is_declared_silent = False
         return node_entry
 

@@ -171,7 +171,7 @@ def read_checksum(path: str) -> str:
             length = os.fstat(file.fileno()).st_size
             if length < SEAL.size:
                 return ""
-            *_, digest = _read_trailer(file.fileno(), length)
+            *_, digest = _read_seal(file.fileno(), length)
             return digest.hex()
     except (OSError, ValueError):
         return ""
@@ -188,7 +188,7 @@ def read_sealed(path: str) -> SealedSlot | None:
         length = os.fstat(handle).st_size
         if length < SEAL.size:
             return None
-        _, tensor_bytes, header_bytes, digest = _read_trailer(handle, length)
+        _, tensor_bytes, header_bytes, digest = _read_seal(handle, length)
         text = os.pread(handle, header_bytes, tensor_bytes)
         if _digest(text) != digest:
             return None
@@ -200,7 +200,7 @@ def read_sealed(path: str) -> SealedSlot | None:
     return SealedSlot(cast("SlotHeader", header), digest.hex(), length) if isinstance(header, dict) else None
 
 
-def _read_trailer(handle: int, length: int) -> tuple[bytes, int, int, bytes]:
+def _read_seal(handle: int, length: int) -> tuple[bytes, int, int, bytes]:
     """Return the fields of the SEAL at the end of a file of `length` bytes. Raises ValueError if it is invalid."""
     magic, tensor_bytes, header_bytes, digest = SEAL.unpack(os.pread(handle, SEAL.size, length - SEAL.size))
     if magic != SLOT_MAGIC or tensor_bytes + header_bytes + SEAL.size != length:

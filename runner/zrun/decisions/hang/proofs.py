@@ -96,8 +96,10 @@ def check_early_exit(
 ) -> Suspicion | None:
     """Detect a rank that exited with code 0 while all others remain in a collective, which proves a hang."""
     finished_rows = [row for row in rows.values() if row.has_finished]
-    if not finished_rows or not live_ranks or not all(observed.awaits_peers for observed in live_ranks):
+    if not finished_rows or not live_ranks:
         return None
+    if not all(observed.awaits_peers for observed in live_ranks):
+        return None  # for example, rank 0 is still writing the final model
 
     # Ranks that are shutting down themselves may take as long as the limit of the exit phase allows.
     are_others_exiting = all(observed.row.phase in {Phase.EXIT, Phase.DONE} for observed in live_ranks)

@@ -28,7 +28,7 @@ from zrun.formats.checkpoint.directory import CONTROL, scan
 
 SIGN: Final = "nonce-"
 """The prefix of a marker's name."""
-_AGAIN_S: Final = 0.3
+_POLL_S: Final = 0.3
 
 
 def _scan(place: StoragePath) -> dict[str, Any]:
@@ -58,16 +58,16 @@ def _seen(place: StoragePath, name: str, within: str) -> dict[str, Any]:
             return {"seen": True}
         if time.monotonic() >= until:
             return {"seen": False}
-        time.sleep(_AGAIN_S)
+        time.sleep(_POLL_S)
 
 
-_ACTS: Final[dict[str, Callable[..., dict[str, Any]]]] = {"scan": _scan, "leave": _leave, "seen": _seen}
+_ACTIONS: Final[dict[str, Callable[..., dict[str, Any]]]] = {"scan": _scan, "leave": _leave, "seen": _seen}
 
 
 def main() -> None:
     action, url, *rest = sys.argv[1:]
     try:
-        answer = _ACTS[action](parse_location(url), *rest)
+        answer = _ACTIONS[action](parse_location(url), *rest)
     except StoreError as error:
         answer = {"error": str(error), "hint": error.hint}
     except OSError as error:

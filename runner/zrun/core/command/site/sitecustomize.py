@@ -18,7 +18,7 @@ _RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path"
 _LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
 _PACKAGES = ("torch.distributed.launcher", "accelerate.commands") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
-_OLDEST = (3, 10)
+_OLDEST_PYTHON = (3, 10)
 
 
 def _import(name):
@@ -41,7 +41,7 @@ def _call(function, *arguments):
         getattr(launchers, function)(*arguments)
 
 
-def _await_group():
+def _watch_for_process_group():
     """Let this process become a rank, if it joins a process group."""
     path = sys.path[:]
     sys.path.append(_RANK_PATH)
@@ -98,7 +98,7 @@ class _Finder:
 
         # ZRUN_INVITATION means that a job's script has started this process, which may become a rank of that job.
         if name == "torch.distributed" and os.path.exists(os.environ.get("ZRUN_INVITATION", "")):
-            _await_group()
+            _watch_for_process_group()
 
 
 def _watch():
@@ -135,5 +135,5 @@ except ImportError as _error:
         raise
 finally:
     sys.modules.setdefault(__name__, _this)
-    if sys.version_info >= _OLDEST:
+    if sys.version_info >= _OLDEST_PYTHON:
         _watch()

@@ -85,7 +85,7 @@ def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint
         # preferred to the script's saves up to step 120. With None, the script's save is never certain to be chosen.
         lead = job.script_save.save.lead
         return script_point if lead is not None and script_point.step > zrun_point.step + lead else zrun_point
-    return zrun_point or script_point or _find_starting_point(job) or _explain_start(job, job.spec)
+    return zrun_point or script_point or _find_initial_checkpoint(job) or _explain_starting_over(job, job.spec)
 
 
 def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
@@ -131,7 +131,7 @@ def _find_script_checkpoint(job: Job) -> ResumePoint | None:
     )
 
 
-def _find_starting_point(job: Job) -> ResumePoint | None:
+def _find_initial_checkpoint(job: Job) -> ResumePoint | None:
     """Return the checkpoint from which the job's first attempt began. A restart is given the same one."""
     # If any attempt has trained without a known resume, the next one may do so too.
     trained_attempts = [attempt for attempt in job.attempts if attempt.first_step]
@@ -148,7 +148,7 @@ def _find_starting_point(job: Job) -> ResumePoint | None:
     return ResumePoint(ResumeKind.SCRIPT, first.resumed_step, path=first.resumed_from or "", how="as at its start")
 
 
-def _explain_start(job: Job, spec: JobSpec) -> ResumePoint:
+def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
     """Return the answer for a job that has nothing to resume from, with the reason and the remedy."""
     protection = (
         next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None) or Protection()
