@@ -15,12 +15,12 @@ saves and files.
 **Saving.** The first attempt runs the script's own bytecode, and the optimizer hooks count its steps as usual. The
 *step loop* is the innermost loop around both `backward()` and `optimizer.step()`. Together with the loops around it,
 it forms the *nest* (script/finding.py). When a snapshot or a save is due, a line trace runs from the optimizer's step
-to the top of the step loop's next pass (script/tracer.py). That is the Training's safe point. The state consists of:
+to the top of the step loop's next iteration (script/tracer.py). That is the Training's safe point. The state has:
 
     the models, optimizers and global generators    a TrainState                          saving/components.py
     all that the script's variables reach           a graph of plain values and bytes     variables/survey.py
     the passes over DataLoaders that are under way  their EpochReaders                    script/passes.py
-    the current pass of each loop                   the values of its targets             saving/marks.py
+    the current iteration of each loop              the values of its loop variables      saving/marks.py
 
 Variables that are assigned before they are read again are left out (script/liveness.py). A data set in memory is not
 saved, but gets a digest (variables/bulk.py).

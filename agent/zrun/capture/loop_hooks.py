@@ -48,6 +48,7 @@ class EditedLoopHooks:
 
     def _call(self, name: str, level: int, *more: Any) -> Any:
         """Call the Reentry's hook `name` with the frame of the edited loop. Return None outside a resume."""
+        # A forked child, such as a loader worker, inherits this object, but takes no part in the resume.
         reentry = None if self.capture is None or self._rank.is_forked_child else self.capture.reentry
         if reentry is None or reentry.is_over:
             return None

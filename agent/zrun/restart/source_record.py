@@ -50,7 +50,10 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory. A hook in restart/sources.py calls `note_file_read` or `note_file_written` for each opened file.
+    or lie below the working directory. A hook in restart/sources.py reports each file that the script opens.
+
+    `marks_new_files` is set only on rank 0. The others give result marks only to files that exist already, because each
+    rank may create many files of its own, such as shards.
     """
 
     def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
@@ -88,11 +91,11 @@ class Sources:
         if file.endswith(".pyc") or not self._may_be_settings(file):
             return
         if not self._opened.admit(file):
-            return
+            return  # it was read before, or is one of very many, whose edits then go unreported
         with suppress(OSError):
             path = Path(file)
             is_small_file = path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES
-            if is_small_file and b"\0" not in path.read_bytes():
+            if is_small_file and b"\0" not in path.read_bytes():  # a text file has no null bytes
                 self.add([file])
 
     def _may_be_settings(self, file: str) -> bool:

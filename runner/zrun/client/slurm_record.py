@@ -69,11 +69,12 @@ class SlurmRecord(TypedDict):
 
 
 class SlurmEnd(TypedDict):
-    """What Slurm has said of the job's end. It forgets a job within minutes, and need not be asked after that."""
+    """What Slurm has said of the job's end. It is stored, because Slurm forgets an ended job within minutes."""
 
     job: str
     state: str
     is_forgotten: bool
+    """Slurm no longer knows the job, and need not be asked again."""
 
 
 def locate(folder: RunFolder) -> Path:

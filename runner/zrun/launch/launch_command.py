@@ -74,7 +74,7 @@ class LaunchCommand(Command):
     Attributes:
         described: The launch's identity, from `describe`.
         names: The names that its earlier runs may have.
-        used: The ids of the runs that the running command's previous launches have taken.
+        used_run_ids: The runs that the running command's previous launches have taken.
         old_command: The digest by which old records name the command, from `old_digest`.
 
     """
@@ -99,7 +99,7 @@ class LaunchCommand(Command):
         """Return the runs that have this launch's identity. `Command.record` marks them as ambiguous.
 
         The base class finds those that are running now. This adds those of identical earlier lines in train.sh, unless
-        a file that they have read was `edited_files` in between.
+        a file that they have read was edited in between.
         """
         used_runs = (self.view_run(RunFolder(self.runs_dir / job)) for job in self.used_run_ids)
         same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited_files]
@@ -120,6 +120,7 @@ class LaunchCommand(Command):
 def old_digest(spec: JobSpec, context: CommandContext) -> str:
     """Return the digest by which releases up to 0.4.0 identified the command."""
     command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
+    # `which_copy` tells parallel copies of one command apart, such as the tasks of a Slurm array.
     return digest([command, which_copy(spec, env.snapshot())])
 
 

@@ -58,8 +58,9 @@ def ettr(interval_s: float, failure_model: FailureModel) -> float:
     mttf = failure_model.mttf_s
     stall = failure_model.stall_s
     if interval_s <= 0:
-        return 0.0 if stall else math.exp(-failure_model.down_s / mttf)  # free saves can be continuous
-    if math.isinf(mttf):
+        # The job saves continuously. It never trains if a save takes time, and otherwise loses only the downtime.
+        return 0.0 if stall else math.exp(-failure_model.down_s / mttf)
+    if math.isinf(mttf):  # nothing ever fails, so only the stalls cost time
         return 1.0 if math.isinf(interval_s) else interval_s / (interval_s + stall)
 
     exponent = (failure_model.down_s + interval_s + stall) / mttf

@@ -22,23 +22,26 @@ ASSUMED_RESTART_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class PlanInputs:
-    """The planner's inputs. `models_by_wrap` holds alternative wrap policies, and `assumption_origins` the source of each assumption."""
+    """The planner's inputs, with all defaults filled in."""
 
     model: Model
     models_by_wrap: dict[str, Model]
+    """The same model under alternative wrap policies of FSDP."""
     recipe: Recipe
     """The dtype of each kind of training state."""
     rank_layout: Layout
     """The number of ranks, in all and per node."""
     device_memory_bytes: int | None
-    """The bytes of device memory per rank."""
+    """Per rank."""
     options: TrainingOptions
     activations: Activations | None
     shape: Shape | None
+    """The transformer's dimensions, such as its layers and heads."""
     micro_batch: int
     sequence: int | None
+    """The sequence length in tokens."""
     activation_checkpointing: str
-    """Activation checkpointing: `none` or `full`."""
+    """`none` or `full`."""
     routing: str
     """How a collective crosses nodes: in one `flat` ring, or `hierarchical`, between nodes and then within each."""
     links: Links

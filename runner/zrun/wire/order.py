@@ -105,7 +105,7 @@ class LaunchPlan(msgspec.Struct, frozen=True):
         return [number for number, peer in enumerate(self.peers) if peer.host == host and number != self.node_rank]
 
     def ranks_of(self, node_rank: int, nproc: int) -> range:
-        """Return a node's global ranks. `nproc` is the number of ranks on this node."""
+        """Return a node's global ranks. `nproc` is the agent's count of ranks per node, since `self.nproc` may be 0."""
         if not self.has_uneven_nodes:
             return range(node_rank * nproc, (node_rank + 1) * nproc)
         first = sum(peer.nproc for peer in self.peers[:node_rank])
@@ -148,6 +148,7 @@ class Ending(msgspec.Struct, frozen=True):
     signalled: bool = False
     """A signal or a preemption has caused the ending, and not a request such as `zrun stop`."""
     hold_s: float = 0.0
+    """How long `signal` is held back from ranks that cannot stop at a common step."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

@@ -47,6 +47,7 @@ class LocalFolder:
             return
         with contextlib.suppress(OSError):
             for file in self.path.glob("attempt-*/rank-*"):
+                # The offset files say how much of the others has been copied already.
                 if file.suffix in (".out", ".err", ".offset", ".metrics", ".metrics-offset") and file.stat().st_size:
                     target = node_dir / file.relative_to(self.path)
                     target.parent.mkdir(mode=0o700, exist_ok=True)

@@ -1,8 +1,8 @@
 """Runs this node's half of a pairwise node check, with one process per GPU.
 
 To tell whether a node's hardware works, the coordinator has two nodes compute and all-reduce together. Each process
-runs worker/node_check.py and prints the stages that it reaches. The node whose request has no port hosts the store, and
-has the lower ranks.
+runs worker/node_check.py and prints the stages that it reaches. The node whose request has no port hosts torch's
+rendezvous store and has the lower ranks. It picks a port, and reports that for the other node.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ async def run_check(
     if check is None or (check.job and config is None):
         return CheckOutcome("startup", "the agent does not know the job")
 
+    # A check for `zrun doctor` belongs to no job, and so has no config.
     default_spec = JobSpec("check", [], python=request.python or default_python(), workdir=request.workdir or ".")
     spec = spec_from_dict(config.spec) if config else default_spec
     try:
@@ -116,6 +117,7 @@ async def _run_process(
                 if measured := _BANDWIDTH_LINE.fullmatch(line):
                     bytes_per_s = int(measured[1])
                 if line not in _STAGE_LINES:
+                    # Other output may explain a failure in this stage. A line like "RuntimeError: ..." does so best.
                     last_line = line
                     if "Error: " in line:
                         error_line = line

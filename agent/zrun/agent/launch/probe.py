@@ -27,6 +27,7 @@ from zrun.core import env
 from zrun.core.host import syscalls
 from zrun.core.host.ports import PORTS, is_free
 
+# A program for the job's interpreter, which may have other packages than the agent's.
 _TORCH: Final = """
 import contextlib, json, sys
 found = {"version": sys.version.split()[0], "libraries": {}}
@@ -43,6 +44,7 @@ except Exception as error:
     found["problem"] = f"{type(error).__name__}: {error}"
 print("zrun-facts", json.dumps(found))
 """
+# Our name for each fact about a GPU, and nvidia-smi's.
 _GPU_FIELDS: Final = {
     "index": "index",
     "name": "name",

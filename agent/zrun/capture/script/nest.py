@@ -11,6 +11,7 @@ nest has two levels and two calls:
     main()                          # the call at depth 0
 
 A *scope* has the variables of one frame or module. A loop's *header* is the expression after `in`.
+`own` tells the script's own code from libraries, whose frames do not count toward a depth.
 """
 
 import ast
@@ -44,7 +45,7 @@ class Level:
         return syntax.describe_line(self.source.file, self.loop.lineno)
 
     def loop_variable_values(self, frame: FrameType) -> list[Any]:
-        """Return the values that the header has assigned for the current pass."""
+        """Return the current values of `i`, `x` and `y` in `for i, (x, y) in ...`. A `while` loop has none."""
         if not isinstance(self.loop, ast.For):
             return []
         return _values_of(self.loop.target, {**frame.f_globals, **frames.variables_of(frame)})

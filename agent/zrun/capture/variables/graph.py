@@ -8,16 +8,20 @@ node has a *reference*:
     {"clock": [name, seconds]}      a reading of a clock, as its distance from the moment of the save
     {"left": true}                  the restarted script keeps its own value
 
-The content of a node with memory is {"hex": text}, {"tensor": name} or, if training has not changed it, {"digest":
-text}. If that memory lies inside another node's, `within` has that node and the offset. A node that has only a digest
-lists the nodes that are its `parts` (parts.py). A module or optimizer of the TrainState has its name there in `held`.
-
 For example, after `losses = [0.5, best]` in `main()`, where `best` is node 7, the list has this node:
 
     {"path": "main.losses", "kind": "list", "shape": ["builtins", "list", None], "items": [0.5, [7]]}
 
-A dict also has `keys`, and an object has its attributes in `members`. The roots are the *scopes*: the script's frames,
-modules and classes, whose members are their variables.
+Other nodes have further entries:
+
+    keys      of a dict
+    members   the attributes of an object
+    content   the memory of a tensor or array: {"hex": text}, {"tensor": name} or, if unchanged, {"digest": text}
+    within    if that memory lies inside another node's: that node, and the offset
+    parts     if the node has only a digest: the nodes that are parts of it (parts.py)
+    held      if the TrainState saves this module or optimizer: its name there
+
+The roots are the *scopes*: the script's frames, modules and classes, whose members are their variables.
 """
 
 import json
@@ -37,7 +41,7 @@ CLOCK: Final = "clock"
 CONTENT: Final = " (content)"
 """A suffix for paths: "main.losses (content)" names what the list holds, and not the variable."""
 _BLOCK: Final = 1 << 14
-"""The text is padded to a multiple of this, so that the layout of snapshots rarely changes."""
+"""The graph's JSON is padded to a multiple of this many bytes, so that the layout of snapshots rarely changes."""
 
 
 @dataclass(slots=True)
@@ -52,7 +56,7 @@ class Graph:
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
 
     def state_dict(self, facts: dict[str, Any]) -> dict[str, Any]:
-        """Return the graph as tensors, together with `facts`, which are JSON.
+        """Return the graph as tensors. `facts` are any further JSON values that the caller wants to store with it.
 
         The nodes become a tensor of text too. As plain values, those of every rank would pass through rank 0.
         """

@@ -39,7 +39,7 @@ class History:
     """Tells which variables hold a reading of a clock, such as `start = time.time()`."""
     has_baseline: bool = False
     large_value_digests: Digests = field(default_factory=Digests)
-    """The digests of large values at the baseline. A save omits those that still match."""
+    """Taken at the baseline. A save omits the values that still match, such as a data set in memory."""
     baseline_values: dict[str, Any] = field(default_factory=dict)
     """The immutable values at the baseline by path, and digests of what small lists and tensors held."""
     changed_paths: set[str] = field(default_factory=set)
@@ -55,7 +55,7 @@ class History:
         return cls(own, readings.VariableClocks(own))
 
     def note(self, path: str, atom: Any) -> None:
-        """Remember an immutable value at the baseline. In later surveys, add its path to `changed_paths` if it differs."""
+        """Remember an immutable value at the baseline. In later surveys, note whether it has changed."""
         if not self.has_baseline:
             self.baseline_values[path] = atom
         elif not atoms.is_same(self.baseline_values.get(path, MISSING), atom):
@@ -69,13 +69,13 @@ class History:
     def check_can_be_made(self, path: str, value: Any, view: View, *, is_late: bool) -> None:
         """Raise RefusalError for a value that neither zrun nor the restarted script would create as it is now.
 
-        `view` has the value's kind and shape. `is_late` means that only variables which the training loops assign lead
-        to the value.
+        `view` has the value's kind and shape. `is_late` means that the value is reached only through variables that
+        the training loops assign, as with `key = lambda ...` in a loop's body.
         """
         # A function's shape has its qualified name second. An inner function's contains "<locals>" or "<lambda>".
         is_inner_function = view.kind is Kind.FUNCTION and "<" in view.shape[1]
         if not (is_inner_function or view.kind in _UNCREATABLE_KINDS):
-            return
+            return  # zrun can create it
 
         # A set gets here only if it holds objects. It cannot be restored, so its shape, which lists the members, must
         # stay the same. A set of only parameters, modules and functions is exempt, because those are saved elsewhere.

@@ -52,5 +52,5 @@ def _equal(copies: list[Any], entries: list[Any]) -> bool:
     """Return whether a block is unchanged. It is fast, because Python compares identical values by their address."""
     try:
         return copies == entries
-    except (RuntimeError, ValueError):  # an array has been replaced
+    except (RuntimeError, ValueError):  # a logged array has been replaced, and `==` of two arrays has no truth value
         return False

@@ -144,13 +144,14 @@ class Fit:
         batches_done = self._batches_done()
         fetcher = loop._data_fetcher  # noqa: SLF001
         if not is_first_call or fetcher is None:
-            return result
+            return result  # only the first loaders resume, and there is no fetcher if there is nothing to train on
         if batches_done == 0 and self._epoch() == 0:  # the training begins
             return result
 
         loaders = loop._combined_loader.flattened  # noqa: SLF001
         for text in _resume_warnings(loaders, batches_done):
             self._sealed.warn(text)
+        # Lightning itself restores a loader that has a state_dict().
         if not all(map(has_state_dict, loaders)):
             # Create the iterator again, in this epoch's order. Within `skipping`, it passes over the trained batches.
             loop._combined_loader.reset()  # noqa: SLF001
@@ -166,7 +167,7 @@ class Fit:
         if not loop.restarting:
             return 0
         done = int(loop.epoch_loop.batch_progress.current.processed)
-        return done if done < loop.max_batches else 0
+        return done if done < loop.max_batches else 0  # after a complete epoch, the next starts at its first batch
 
     def _begin_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Wrap the start of an epoch, at which Lightning creates the loaders' iterator."""
@@ -222,6 +223,7 @@ class Fit:
             # An extra save is written under a hidden name, and is sealed once it has its final one.
             staged.when_published.append(functools.partial(self._seal, staged.target, started_at))
         elif not weights_only and not is_remote(filepath):
+            # Only a full, local checkpoint is one that zrun can verify and resume from.
             self._seal(Path(filepath).absolute(), started_at)
         return result
 

@@ -34,7 +34,7 @@ class RunCheck:
         self._earlier_settings: Mapping[str, str] = {}
         """Empty if there is no interrupted training."""
         self._auto_resume_mark: Path | None = None
-        """The path of the marker file that says that zrun has continued an old run without `--resume`, or None."""
+        """Set only if zrun has continued an old run without `--resume`: the path of the file that said so."""
 
     def begin(self) -> None:
         """Find out whether the user has asked to continue this run, or zrun has guessed."""
@@ -51,6 +51,7 @@ class RunCheck:
         """Warn if the settings differ from those of the interrupted training.
 
         If zrun has continued this run without `--resume`, a difference shows that guess to be wrong, and ends the job.
+        A caller that wants only this check passes an empty `warning`.
         """
         if not (edits := settings.differences(self._earlier_settings, now)):
             return

@@ -94,9 +94,9 @@ class _Filler:
                 handover.option = Option(spelling_of(action), is_set=False)
         elif handover.passed_checkpoint is None:
             # zrun has passed no checkpoint, so an option that is set was set by the user or by a default.
-            for option in resume_options(parser):
-                if not is_unset(option, namespace):
-                    handover.option = Option(spelling_of(option), is_set=True)
+            for resume_action in resume_options(parser):
+                if not is_unset(resume_action, namespace):
+                    handover.option = Option(spelling_of(resume_action), is_set=True)
         return action
 
     def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved_files: Iterable[Path]) -> None:
@@ -104,25 +104,25 @@ class _Filler:
         if (checkpoint := self._handover.checkpoint_for_option()) is None:
             return
 
-        # The user may have given the option a path to start from, such as another job's checkpoint. Replace that,
-        # unless it is or contains a file that an earlier attempt of this job has saved.
+        # The user may have given the option a path to start from. Keep it if this job has saved there, as with
+        # `--resume out/last.pt`. Any other, such as another job's checkpoint, lacks our progress and is replaced.
         start = starting_point(action, namespace)
         if start is not None and any(path.is_relative_to(start) for path in saved_files):
             return
 
-        option = spelling_of(action)
+        spelling = spelling_of(action)
         candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
         if not candidates:
             return
-        # Each rank decides for itself. They agree only if all nodes see the same checkpoint.
+        # If only some nodes can see the checkpoint, their ranks would resume while the others start over.
         if not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
 
         first_index = self._handover.trial.choose(len(candidates))
         for values in candidates[first_index:]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
-                action(parser, namespace, parser._get_values(action, list(values)), option)  # noqa: SLF001 - as argparse
-                self._handover.note_option_filled(shlex.join([option, *values]), checkpoint)
+                action(parser, namespace, parser._get_values(action, list(values)), spelling)  # noqa: SLF001 - as argparse
+                self._handover.note_option_filled(shlex.join([spelling, *values]), checkpoint)
                 return
 
 

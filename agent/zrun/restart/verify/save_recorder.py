@@ -48,6 +48,7 @@ class ReferenceRecorder:
 
         If it has, the references of all other saves are deleted, except those in `kept`.
         """
+        # A save that is skipped for its cost gets no reference, so a resume from it has no weights to compare with.
         is_too_costly = self._spent_s > _FREE_S + _MAX_SHARE * time.process_time()
         # Under DDP, all ranks have the same weights, so rank 0's reference is enough.
         if is_too_costly or self._weights.is_copy_of_rank_zero():
@@ -62,7 +63,7 @@ class ReferenceRecorder:
                 reference.reliable = False
                 references.write(save, reference)
             return False
-        if not digest:
+        if not digest:  # zrun knows no trained weights yet
             return False
 
         self.open_save = UnfinishedSave(save, self._new_reference(digest))
@@ -80,6 +81,7 @@ class ReferenceRecorder:
 
         # If weights have changed, the checkpoint lacks those that training continues from. Store them in full, so that
         # a resume can copy them into its model. That needs the parameters' names, which a plain loop does not provide.
+        # Rank 0 writes for all, so it must have the whole tensors (`can_repair`), and not shards as under DeepSpeed.
         if changed and reference.named and self._rank.rank == 0 and self._weights.can_repair(changed):
             previous_phase = self._rank.phase()
             self._rank.enter_phase(Phase.SAVE)

@@ -36,7 +36,7 @@ class OptimizerSet:
     models: Mapping[str, ModuleIndex]
     parameters: dict[str, nn.Parameter]
     engines: EngineState
-    """Knows which optimizers update the flat tensors, or *partitions*, of a wrapper such as DeepSpeed."""
+    """Knows which optimizers update the flat tensors, or *partitions*, of an *engine* such as DeepSpeed."""
     initial_groups: dict[str, Groups]
     """The groups of each optimizer when it was first seen. One that appears later is added."""
 
@@ -69,12 +69,12 @@ class OptimizerSet:
         # An optimizer's state_dict() refers to parameters by position, so it fits only if none of them changed.
         if skip.isdisjoint(self.parameters):
             # Nested optimizers are loaded before the wrappers around them.
-            for name, state in reversed(self.custom_states().items()):
+            for name, custom_state in reversed(self.custom_states().items()):
                 # A paged optimizer's load_state_dict() would copy all of its state to the device.
                 if _outermost(name) not in skip and not is_paged(with_nested(self.optimizers)[name]):
                     # load_state_dict() replaces `state` and `param_groups`, which wrappers share. This puts them back.
                     with same_containers(with_nested(self.optimizers).values()):
-                        state.load(source, tensors | self.parameters)
+                        custom_state.load(source, tensors | self.parameters)
 
     def states(self) -> list[OptimizerState]:
         """Return a saver for each optimizer. A nested one gets none if an earlier saver covers the same state."""
@@ -92,23 +92,23 @@ class OptimizerSet:
             """EQUAL if DDP keeps this parameter equal on all ranks, and OWN if each rank's copy may differ."""
             return Replication.EQUAL if name in synced else Replication.OWN
 
-        states: list[OptimizerState] = []
+        savers: list[OptimizerState] = []
         for name, optimizer in with_nested(self.optimizers).items():
             is_nested = name not in self.optimizers
-            if is_nested and any(_shares_state(optimizer, state.optimizer) for state in states):
+            if is_nested and any(_shares_state(optimizer, earlier.optimizer) for earlier in savers):
                 continue
 
             initial_groups = self.initial_groups.setdefault(name, get_groups(optimizer))
             partitions = self.engines.partitions(optimizer)
-            weights = self.engines.partitions_by_tensor_id
+            partitions_by_id = self.engines.partitions_by_tensor_id
             if partitions is None:
-                state = OptimizerState(name, optimizer, parameters, copies, initial_groups)
+                saver = OptimizerState(name, optimizer, parameters, copies, initial_groups)
             else:
-                state = PartitionedOptimizerState(
-                    name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=weights
+                saver = PartitionedOptimizerState(
+                    name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=partitions_by_id
                 )
-            states.append(state)
-        return states
+            savers.append(saver)
+        return savers
 
     def custom_states(self) -> dict[str, CustomState]:
         optimizers = with_nested(self.optimizers)
@@ -120,7 +120,6 @@ class OptimizerSet:
 
     def _master_weights(self) -> dict[str, torch.Tensor]:
         """Return the tensors that nested optimizers update, and that belong to neither a model nor an engine."""
-        # `engines.partitions_by_tensor_id` has the engines' shards of parameters, by the ids of their tensors.
         known = {id(parameter) for parameter in self.parameters.values()} | self.engines.partitions_by_tensor_id.keys()
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():

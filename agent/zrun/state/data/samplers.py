@@ -1,6 +1,7 @@
 """Adapts a user's sampler to a seekable order, and rejects samplers that cannot resume exactly.
 
-Every rank runs its own copy of the sampler and must get the same order.
+*Seekable* means that any part of an epoch's order can be asked for, such as the 32 samples from position 6400 after a
+resume. Every rank runs its own copy of the sampler and must get the same order.
 """
 
 from array import array
@@ -134,6 +135,7 @@ class MaterializedOrder:
         if isinstance(generator, torch.Generator):
             generator.manual_seed(seed)
 
+        # The sampler may draw from the global generators. Seed them for it, and then give the script its own back.
         with preserve_states():
             seed_sample(seed)
             try:

@@ -1,7 +1,8 @@
 """Describes one DataLoader's workers in a save, and returns them to that state before the loader's next pass.
 
 Workers report their generators' states with each batch. The process's *follower* (worker_pools.py) collects these
-reports, in a `Followed` record for each loader. A *mark* has the states of all of a loader's workers at one point.
+reports, in a `Followed` record for each loader. There is no follower if its hooks are switched off.
+A *mark* has the states of all of a loader's workers at one point, and a *pass* is one iteration over the loader.
 
 Persistent workers matter even if they draw no random numbers: only a loader's first pass takes their seed from the
 rank's generator, so workers that were running must be running again before the rank's generators are restored.
@@ -41,10 +42,10 @@ def basic_state(loader: Any, followed: Followed | None) -> dict[str, Any]:
 def state_between_passes(loader: Any) -> dict[str, Any]:
     """Return the state of a loader that is not being read. Its "origin" is the mark with which the next pass begins."""
     follower = get_follower() if loader.num_workers else None
-    followed = None if follower is None else follower.follow(loader)
+    loader_record = None if follower is None else follower.follow(loader)
     pool = None if follower is None else follower.pool_of(loader._iterator)
     origin = None if pool is None else pack_mark(pool.mark_for_next_pass(), pool.loader_record.used_generator_names)
-    return basic_state(loader, followed) | {"running": is_running(loader), "origin": origin}
+    return basic_state(loader, loader_record) | {"running": is_running(loader), "origin": origin}
 
 
 def is_running(loader: Any) -> bool:
@@ -57,7 +58,7 @@ def marks_fit(loader: Any, saved: Mapping[str, Any]) -> bool:
 
 
 def _has_same_ranks(saved: Mapping[str, Any]) -> bool:
-    """With another number of ranks, every rank has loaded rank 0's state."""
+    """Whether the number of ranks is unchanged. If not, `saved` describes rank 0's workers rather than this rank's."""
     return bool(saved.get("ranks") == current_rank().world_size)
 
 
@@ -71,16 +72,17 @@ def restore_workers(loader: Any, saved: Mapping[str, Any], *, quietly: bool, see
     follower = get_follower() if loader.num_workers else None
     if follower is not None and fits:
         # Take over what the earlier attempt had learned about these workers.
-        followed = follower.follow(loader)
-        followed.has_worker_reported |= saved["drawn"] is not None
-        followed.used_generator_names.update(saved["drawn"] or ())
-        followed.is_seeded_per_batch = saved["seeded"]
+        loader_record = follower.follow(loader)
+        loader_record.has_worker_reported |= saved["drawn"] is not None
+        loader_record.used_generator_names.update(saved["drawn"] or ())
+        loader_record.is_seeded_per_batch = saved["seeded"]
     if _has_same_ranks(saved) and not fits:
         _report_changed_worker_count(loader, saved)
 
     if not loader.persistent_workers:
-        return
+        return  # each pass starts new workers anyway
     if not saved["running"]:
+        # They had not started by the time of the save, so the next pass must start them and draw their seed.
         stop_workers(loader)
         return
 

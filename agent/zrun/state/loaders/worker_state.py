@@ -12,7 +12,7 @@ from zrun.state.marks.stream_state import TakenState
 
 
 class LoaderWorkerState:
-    """Call `take_initial_states` before the first request, and `collect_changes` after each answer.
+    """Call `take_initial_states` before the first batch, and `collect_changes` after each *answer*, or loaded batch.
 
     `seeking` is set after a resume in a stream. It is the worker_init_fn that loads the stream's saved state.
     """
@@ -30,6 +30,7 @@ class LoaderWorkerState:
         # The caller sends these two with its next report, and then clears them.
         self.initial_generator_states: States | None = None
         self.changed_counters: list[str] = []
+        """The dataset's counters that loading has changed, as with `self.calls += 1`."""
 
         self._collate_fn = collate_fn
         self._init_fn = init_fn

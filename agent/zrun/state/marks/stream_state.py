@@ -37,6 +37,7 @@ class TakenState(NamedTuple):
 
     part: dict[str, Any] | None
     obstacle: str = ""
+    """Why the state cannot be saved, such as "MyStream.state_dict() returns more than 8 MiB"."""
     cost_s: float = 0.0
 
 
@@ -79,7 +80,7 @@ class StreamState:
     set, and that reading never changes, gets its earlier scalar value back, or is removed if it had none.
 
         saving      take, take, ..., end_pass
-        resuming    load, [create the iterator], loaded, take, ..., end_pass
+        resuming    load, [create the iterator], note_loaded_attributes, take, ..., end_pass
     """
 
     def __init__(self, owner: Any, limit_mib: int) -> None:
@@ -87,6 +88,7 @@ class StreamState:
         self._limit_mib = limit_mib
         self._streams = nested_streams(owner)
         self._baseline = self._attributes()
+        """What `_changes` compares with. It is renewed around a load, to tell its changes from those of reading."""
         self._changed_by_reads: set[tuple[str, str]] = set()
         self._before_load: dict[tuple[str, str], Any] = {}
         """The earlier value of each attribute that the load has set. Keys are (stream's path, attribute's name)."""
@@ -107,6 +109,7 @@ class StreamState:
         began_at = time.perf_counter()
         method = f"{type(self._owner).__name__}.state_dict()"
         try:
+            # The script has not asked for this call, so it must not advance the global random generators.
             with preserve_states(), _NoCollectives() if dist.is_initialized() else nullcontext():
                 state = self._owner.state_dict()
             if not packing.fits(state, self._limit_mib << 20):
@@ -115,7 +118,7 @@ class StreamState:
         except CheckpointError:
             return TakenState(None, f"{method} returns objects other than containers, numbers, strings and tensors")
         except Exception as error:
-            if is_for_script(error):
+            if is_for_script(error):  # raised by the script's signal handler, for example
                 raise
             return TakenState(None, f"{method} raised {summarize(error)}")
 
@@ -146,7 +149,7 @@ class StreamState:
                 continue
             if value is _ABSENT:
                 vars(self._streams[path]).pop(name, None)
-            elif type(value) in SCALARS:
+            elif type(value) in SCALARS:  # of any other value only the id was kept, so the loaded one stays
                 vars(self._streams[path])[name] = value
 
         self._before_load = {}

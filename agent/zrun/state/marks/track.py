@@ -44,7 +44,7 @@ class Track:
 
     Args:
         workers: The number of processes that take turns at the batches.
-        look_back: How far before the current position a save may want to continue.
+        look_back: By how many batches a save's position may lag behind `position`, as when a framework reads ahead.
 
     """
 
@@ -73,6 +73,7 @@ class Track:
 
     def count(self, digest: int | None) -> None:
         """Advance by one batch, which has this digest."""
+        # After a resume from a mark, the pass's first batches have not been read here. Later ones must not stand in.
         has_all_earlier_digests = len(self.first_digests) == self.position
         if has_all_earlier_digests and self.position < _FIRST_DIGESTS:
             self.first_digests.append(digest)

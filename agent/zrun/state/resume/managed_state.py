@@ -104,10 +104,11 @@ class ManagedTraining(Saver):
         self._framework_checkpoints = checkpoints
         self._context = current_rank()
         self._training = training_of(self._context)
+        """The rank's one `Training`, which counts the steps of all calls of `train()`, and runs the savers."""
         self._sequence = self._context.part(StateSequence)
-        """What the process's trainings share: the `newest` saved state, and the `step` and `values` to save next.
+        """zrun's series of saved states, which only one call of `train()` can use at a time.
 
-        Only one training can `use` it at a time. Its `open()` returns the connection among the ranks.
+        It has the `newest` state, and the `step` and `values` to save next. `open()` returns the ranks' connection.
         """
         self._saver = self._sequence.saver
         """Takes and restores zrun's snapshots and checkpoints."""
@@ -119,7 +120,7 @@ class ManagedTraining(Saver):
         self.id = ""
         """Identifies this training across attempts."""
         self._offer = StateOffer(self._context, self._sequence, checkpoints)
-        """Knows whether this training resumes from zrun's newest state, which is then `accepted_state`."""
+        """Knows whether this training resumes from zrun's newest state."""
         self._unclaimed_step: int | None = None
         """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
         self._errors = TrainingErrors(self._training, self._offer)
@@ -152,15 +153,17 @@ class ManagedTraining(Saver):
 
     @property
     def _is_running(self) -> bool:
-        """After a stop this is false, but the sequence stays taken until the rank has gone."""
+        """Whether steps are being saved. It is false after a stop, so that `_release` leaves the sequence taken."""
         return self._stage is _ManagedStage.RUNNING and not self._training.has_stopped
 
     def _is_wanted(self) -> bool:
         context = self._context
+        # Without a heartbeat block no agent runs this rank, `--observe` only watches, and a Session saves for itself.
         if context.heartbeat is None or context.settings.observe or self._training.uses_session:
             return False
-        tracks = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
-        return tracks and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
+        # To choose a resume point, zrun must also know the framework's checkpoints.
+        tracks_script_saves = not is_disabled(FEATURES["checkpoint-tracking"], context.settings.disable_hooks)
+        return tracks_script_saves and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
 
     def _step_aside_if_unsupported(self, world_size: int) -> None:
         if self.active and _SESSION in sys.modules:
@@ -170,7 +173,7 @@ class ManagedTraining(Saver):
 
     def _report_ignored_resume(self) -> None:
         resume = self._context.settings.resume
-        if resume not in {"auto", "never"} and _SESSION not in sys.modules:
+        if resume not in {"auto", "never"} and _SESSION not in sys.modules:  # any other value is a path
             self._context.report_risk(
                 NOT_RESUMED,
                 f"checkpoint.resume is ignored, so this training does not start from {resume}",
@@ -492,7 +495,7 @@ class ManagedTraining(Saver):
     def _release(self) -> None:
         if self._is_running:
             self._sequence.use = Use.FREE
-        if self._saver.policy is self._policy:
+        if self._saver.policy is self._policy:  # the saver is shared, so leave another training's policy alone
             self._saver.policy = DiskPolicy()
             self._saver.after_snapshot = None
         self._training.remove_saver(self)

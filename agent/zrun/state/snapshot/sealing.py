@@ -29,15 +29,13 @@ class Snapshot:
     setup_s: float
     """Time spent allocating and pinning, which later snapshots do not repeat."""
     indices: list[int]
-    """The captured shards that this rank holds, in the slot's order."""
+    """The numbers of the state's shards that this rank holds, in the slot's order."""
     omits_frozen_shards: bool = False
-    """Whether frozen shards were left out."""
     contended_s: float = 0.0
     """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
     overlapped_s: float = 0.0
     """If the copy overlapped with training, the time until it was sealed."""
     was_overlap_discarded: bool = False
-    """The overlapped copy was discarded; `error` says why."""
     sealed: bool = False
     error: str = ""
     finished: threading.Event = field(default_factory=threading.Event)
@@ -67,7 +65,7 @@ def seal_snapshot(
             slot.seal(header, spread)
         snapshot.sealed = True
     except Exception as error:  # reported by the training thread
-        slot.force_full_copy()
+        slot.force_full_copy()  # its content is now uncertain, so the next snapshot must not skip unchanged tensors
         snapshot.was_overlap_discarded = side is not None
         snapshot.error = describe_error(error)
 

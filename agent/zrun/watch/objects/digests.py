@@ -15,9 +15,13 @@ import torch
 
 SCALARS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _SAMPLED_ELEMENTS: Final = 256
+"""About this many elements are read of a tensor, an array or a string."""
 _SAMPLED_BYTES: Final = 4096
+"""A tensor up to this size is read in full."""
 _SAMPLED_ITEMS: Final = 8
+"""At most this many items are read of a list or tuple, and eight times as many of a mapping."""
 _SAMPLED_LEAVES: Final = 16
+"""A digest covers only the first this many values that `leaves` yields."""
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_DEPTH: Final = 4
 _UNREADABLE: Final = b"?"
@@ -34,6 +38,7 @@ def is_dense(value: Any) -> bool:
     """Whether `value` is a tensor whose elements are stored in its own strided memory."""
     return (
         isinstance(value, torch.Tensor)
+        # A subclass with its own dispatch, such as DTensor, may only wrap other tensors.
         and type(value).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
         and not torch.nn.parameter.is_lazy(value)
         and value.layout is torch.strided
@@ -62,10 +67,11 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """A view of a few hundred elements spread over the tensor."""
     tensor = tensor.detach()
     if tensor.is_contiguous():
-        return tensor.view(-1)[:: tensor.numel() // _SAMPLED_ELEMENTS | 1]  # an odd stride visits different columns
+        # `| 1` makes the stride odd. In a matrix of 256 by 256, a stride of 256 would visit only the first column.
+        return tensor.view(-1)[:: tensor.numel() // _SAMPLED_ELEMENTS | 1]
     # It cannot be flattened without a copy, so each axis is sampled: 16 by 16 elements of a matrix.
     per_axis = max(1, int(_SAMPLED_ELEMENTS ** (1 / tensor.dim())))
-    strides = [-(-length // per_axis) for length in tensor.shape]
+    strides = [-(-length // per_axis) for length in tensor.shape]  # rounded up
     return tensor[tuple(slice(stride // 2, None, stride) for stride in strides)]
 
 

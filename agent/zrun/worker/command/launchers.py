@@ -58,10 +58,10 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         installers["srun-tasks"] = partial(srun.hook, os.sched_getaffinity(0))
         installers["task-folders"] = task_folders.record
     elif env.get(env.TASK_FOLDERS):
-        # srun's tasks have become one job, and this is the second start of a task's script.
+        # srun's tasks have become one job, whose ranks run the script from its first line. This is such a rank.
         installers["srun-tasks"] = srun.hook_second_start
     if was_called_before:
-        return
+        return  # the first call has registered the hooks
     for name, install in installers.items():
         for module in FEATURES[name].modules:
             when_imported(module, Guard(name, warn).wrap(partial(install_hooks, name, install)))

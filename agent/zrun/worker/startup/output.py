@@ -1,4 +1,7 @@
-"""Connects a rank's stdout and stderr to the channels that the shim copies to the spools and the console."""
+"""Connects a rank's stdout and stderr to the shim.
+
+The shim reads each from a *channel*, such as a pipe, and copies it to the console and to a *spool*, a node-local file.
+"""
 
 import ctypes
 import io
@@ -16,9 +19,9 @@ _IONBF: Final = 2
 
 def reopen(folder: Path, rank: int) -> None:
     """Point fd 1 and 2 at the shim's channels, or at the spools themselves if it has made none. Raises OSError."""
-    for descriptor, layer in ((1, sys.stdout), (2, sys.stderr)):
-        if layer is not None:
-            layer.flush()
+    for descriptor, stream in ((1, sys.stdout), (2, sys.stderr)):
+        if stream is not None:
+            stream.flush()
         connect(folder, rank, descriptor)
 
 
@@ -43,12 +46,12 @@ def unbuffer() -> None:
     except (AttributeError, ValueError):
         pass  # this libc has no `stdout` symbol
 
-    for descriptor, layer in ((1, sys.__stdout__), (2, sys.__stderr__)):
+    for descriptor, stream in ((1, sys.__stdout__), (2, sys.__stderr__)):
         # A TextIOWrapper remembers whether its previous file was seekable, so initialize it again, in place.
-        if type(layer) is io.TextIOWrapper:
+        if type(stream) is io.TextIOWrapper:
             raw = io.FileIO(descriptor, "w", closefd=False)
-            raw.name = layer.name
-            io.TextIOWrapper.__init__(layer, raw, layer.encoding, layer.errors, "\n", write_through=True)
-            layer.mode = "w"  # type: ignore[misc]
+            raw.name = stream.name
+            io.TextIOWrapper.__init__(stream, raw, stream.encoding, stream.errors, "\n", write_through=True)
+            stream.mode = "w"  # type: ignore[misc]
     if type(sys.__stdin__) is io.TextIOWrapper:
         sys.__stdin__.reconfigure(write_through=True)

@@ -83,9 +83,9 @@ def join(
 def _is_name_in_use(job: FirstNodeJob, node: str) -> bool:
     """Whether another machine has this host name. Cloned machines all have that of the first."""
     with suppress(ZrunError), Client(job.address, job.token) as client:
-        known = client.call("GET", "/api/nodes")["nodes"]
+        known_nodes = client.call("GET", "/api/nodes")["nodes"]
         # The first node has "0-" before its host name. A node that is "away" is not connected.
-        return any(other["node"] in (node, f"0-{node}") and other["state"] != "away" for other in known)
+        return any(other["node"] in (node, f"0-{node}") and other["state"] != "away" for other in known_nodes)
     return False
 
 
@@ -99,10 +99,12 @@ def _serve(
             return find_job(spec, rendezvous, runs_dir)
         return None
 
-    folder = RunFolder(job.run_dir if is_shared(RunFolder(job.run_dir)) else runs_dir / job.id)
-    private_files.make_unversioned_folder(folder.root)
-    private_files.make_folder(node_dir := folder.node(ranks.node))
-    lines = RankLines(folder, ranks=ranks)
+    # Without a file system in common with the first node, this node keeps a run directory of its own.
+    run_folder = RunFolder(job.run_dir if is_shared(RunFolder(job.run_dir)) else runs_dir / job.id)
+    private_files.make_unversioned_folder(run_folder.root)
+    private_files.make_folder(node_dir := run_folder.node(ranks.node))
+    lines = RankLines(run_folder, ranks=ranks)
+    # Show only new output, and not that of earlier attempts.
     lines.seek_to_end()
     if not spec.nodes_are_srun_tasks:
         console.say(f"zrun: {job.id}: joining as node {ranks.node}")
@@ -115,24 +117,24 @@ def _serve(
     ):
         # Tell the agent about the job, and also commands on this node such as `zrun status`.
         command = NodeCommand(Path(private_folder))
-        folders = (RunFolder(Path(private_folder)), folder)
+        folders = (RunFolder(Path(private_folder)), run_folder)
         patience_s = _TASK_PATIENCE_S if slurm_job.step() else max(rendezvous.timeout_s, _TASK_PATIENCE_S)
-        command.write(spec, folder.root, patience_s)
+        command.write(spec, run_folder.root, patience_s)
         job.publish_coordinator(*folders)
-        _note_state(folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
+        _note_state(run_folder, spec.name, JobState.RUNNING, f"joined as node {ranks.node}")
         if all(known.job != job.id for known in registry.list_runs()):  # the nodes may share a home
-            registry.register(job.id, spec.name, folder.root)
+            registry.register(job.id, spec.name, run_folder.root)
 
-        variables = _agent_variables(private_folder, folder)
+        variables = _agent_variables(private_folder, run_folder)
         display = Display(lines, Passthrough(layout) if layout is not None else None)
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.output_passthrough is not None:
             # If this command exits early, the process that prints the output stays until the agent has exited too.
             display.output_passthrough.outlive_until(agent.pid)
 
-        task = TaskSignals(ranks.node) if spec.is_task else None
+        srun_task_signals = TaskSignals(ranks.node) if spec.is_task else None
         joined_agent = JoinedAgent(
-            agent, command, job, folders, find_live_job, stop_signals=stop_signals, srun_task_signals=task
+            agent, command, job, folders, find_live_job, stop_signals=stop_signals, srun_task_signals=srun_task_signals
         )
         received_signals = joined_agent.follow(display, signals)
 
@@ -141,11 +143,12 @@ def _serve(
             display.output_passthrough is not None
             and display.output_passthrough.finish(Exit.DONE, signals) != Exit.DONE
         )
+        # A SIGTERM that takes this node out of a running job counts as a preemption.
         node_code = Exit.PREEMPTED if job_code is None and signal.SIGTERM in received_signals else job_code
         signals.protect_exit_code(node_code)  # from srun's SIGTERM, which may follow another task's exit
 
     if node_code is not None:
-        _note_exit(folder, spec.name, ranks.node, node_code)
+        _note_exit(run_folder, spec.name, ranks.node, node_code)
     if signal.SIGINT in received_signals and job_code != Exit.DONE:
         return Exit.INTERRUPTED
     if job_code is not None:
@@ -194,6 +197,7 @@ def _start_agent(
         stdout=log,
         stderr=log,
         start_new_session=True,
+        # Under srun, the agent must not outlive its task.
         preexec_fn=terminate_with_parent() if slurm_job.step() else None,  # noqa: PLW1509 - one system call
     )
 

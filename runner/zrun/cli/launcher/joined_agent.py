@@ -27,7 +27,8 @@ from zrun.launch.task_signals import TaskSignals
 _HEALTH_S: Final = 6.0
 """The interval between checks on the first node.
 
-Each check may send the agent a SIGINT. The interval is long enough for it to take the second as the order to kill.
+If the first node has been replaced, each check sends the agent a SIGINT. The first asks it to stop its ranks. The
+interval is long enough for the agent to take the second as a new request, which is to kill them.
 """
 
 
@@ -61,7 +62,7 @@ class JoinedAgent:
 
             if time.monotonic() - checked_at >= _HEALTH_S:
                 missed_checks = 0 if self.job.is_live() else missed_checks + 1
-                if missed_checks > 1:
+                if missed_checks > 1:  # a single miss may only mean that the first node is busy
                     self._look_for_new_first_node()
                 checked_at = time.monotonic()
 
@@ -83,7 +84,7 @@ class JoinedAgent:
         """The first node has stopped answering. See whether it is back at another address, or with a new job."""
         live_job = self.find_live_job()
         if live_job is None or live_job == self.job:
-            return
+            return  # it is still silent, or answers again as before
 
         # If only the address or the token has changed, rewrite them. The agent reads them for each connection, so it
         # stays alive, and with it the snapshots in this node's memory.
@@ -93,7 +94,7 @@ class JoinedAgent:
                 self.job = live_job
                 console.say(f"zrun: the first node is back, at {live_job.address}")
         if self.job == live_job:
-            return
+            return  # the rewrite has worked
 
         # The agent cannot go on with its job, so it must end this node's ranks, and exit.
         if live_job.id == self.job.id:

@@ -18,6 +18,7 @@ from zrun.wire.order import Examine
 from zrun.wire.report import Examined
 
 WITHIN_S: Final = 150.0
+"""How long the nodes have to answer, by default."""
 _POLL_S: Final = 0.1
 
 

@@ -6,7 +6,7 @@ to the first of these that applies:
 1. The agents' WebSocket.
 2. The gateway of a nested job, if the request is for one. Each torchrun in a job's shell script is such a *launch*.
 3. The few routes that the launching command needs, such as status and stop (launch_routes.py).
-4. The FastAPI application. The request sets `api_requested`, and waits until loading.py has built that and called `mount`.
+4. The FastAPI application. The request waits until loading.py has built that and called `mount`.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth.tokens import LOCKED_OUT_PATH
 
-# Anyone can send such requests, so what is remembered of them is bounded.
+# Anyone can send a request without a token, so what `LockedOut` remembers of them is bounded.
 _MAX_LOCKED_OUT: Final = 4096
 _LONGEST_PATH: Final = 320
 
@@ -53,10 +53,10 @@ class LockedOut:
 
 
 class Gateway:
-    """Serves agents and launches at once, and holds other requests back until the full API has been imported.
+    """Serves cases 1 to 3 at once, and holds other requests back until the FastAPI application has been imported.
 
-    That import is slow, so loading.py makes it in a thread: at the start or, in an embedded coordinator, once `api_requested`
-    is set. `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
+    loading.py imports it in a thread: at the start or, in an embedded coordinator, once `api_requested` is set.
+    `open_paths` need no token. `host` and `aliases` are the names to accept in the Host header.
     """
 
     def __init__(

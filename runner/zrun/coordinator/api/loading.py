@@ -43,7 +43,7 @@ class ApiLoader:
         self._changes = changes
         self._log = log
         self._is_guest = is_guest
-        """A guest ends before its process does, so its objects must not be exempted from garbage collection."""
+        """A *guest* coordinator serves one launch, such as a torchrun line in a script, inside another's process."""
 
     async def mount(self, routers: RouterFactories) -> None:
         """Import and build the HTTP routes in a thread. They take as long as the rest of the start-up."""
@@ -56,7 +56,8 @@ class ApiLoader:
         interval_s = sys.getswitchinterval()
         sys.setswitchinterval(_IMPORT_SWITCH_INTERVAL_S)
         try:
-            # `long_lived_objects` spares the garbage collector from scanning what the imports create.
+            # `long_lived_objects` exempts objects from garbage collection, which saves scanning them. A guest ends
+            # before its process does, so its objects must stay collectable.
             with contextlib.nullcontext() if self._is_guest else long_lived_objects():
                 self._gateway.mount(await asyncio.to_thread(build))
         finally:

@@ -35,24 +35,26 @@ def to_columns(points: list[Point]) -> Columns:
         columns[name][index] = value
 
     for index, point in enumerate(points):
-        at = max(round(point.at, 3), round(at + 0.001, 3))
+        at = max(round(point.at, 3), round(at + 0.001, 3))  # at least 1 ms after the previous point
         columns["at_s"].append(at)
         for name, summary in point.values.items():
-            if summary.count:
+            if summary.count:  # of the finite values
                 put(name, index, round_for_chart(summary.mean))
-            if summary.low < summary.high:
+            if summary.low < summary.high:  # otherwise the extremes would only repeat the mean
                 put(name + _MIN, index, round_for_chart(summary.low))
                 put(name + _MAX, index, round_for_chart(summary.high))
             if summary.non_finite:
                 put(name + _NON_FINITE, index, summary.non_finite)
+                # A loss that is always NaN has no mean, but readers find a metric by its own column.
                 columns.setdefault(name, [None] * len(points))
     return columns
 
 
 def from_columns(columns: Columns, axis: str) -> Iterator[Point]:
-    """Turn stored columns back into points. Raises ValueError and the like.
+    """Turn stored columns back into points. Raises ValueError and the like if the columns are damaged.
 
-    The number of values behind a mean is not stored, so it counts as one.
+    `axis` names the column of the points' positions, such as "step". The number of values behind a mean is not stored,
+    so it counts as one.
     """
     names = [name for name in columns if name not in AXES and not name.endswith(SUFFIXES)]
     for cells in zip(*columns.values(), strict=True):
@@ -71,5 +73,5 @@ def from_columns(columns: Columns, axis: str) -> Iterator[Point]:
 
 
 def round_for_chart(value: float) -> float:
-    """Round to six digits, enough for a chart."""
+    """Round to six digits, enough for a chart. A large value, such as step 1234567, keeps all its whole digits."""
     return float(f"{value:.6g}") if abs(value) < 1e5 else round(value, 2)

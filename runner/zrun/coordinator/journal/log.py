@@ -60,7 +60,7 @@ class DamagedRow:
 
 @dataclass(frozen=True, slots=True)
 class StateRow:
-    """A job's serialized state after event `n`. `shape` identifies the schema."""
+    """A job's serialized state after event `n`. `shape` identifies its schema, which may differ between releases."""
 
     job: str
     n: int
@@ -70,14 +70,12 @@ class StateRow:
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """Callbacks, invoked on the writer thread.
-
-    `on_committed(n)`: all events up to n are durable. `on_error_changed(text)`: commits are failing and will be retried; None means
-    that they recovered. `on_leadership_lost(why)`: another coordinator is the leader.
-    """
+    """Callbacks, invoked on the writer thread."""
 
     on_committed: Callable[[int], None]
+    """Gets the number up to which all events are durable."""
     on_error_changed: Callable[[str | None], None]
+    """Gets the error when commits begin to fail, and None once a retry has succeeded."""
     on_leadership_lost: Callable[[str], None] = lambda _why: None
 
 
@@ -118,7 +116,10 @@ class Journal:
             raise self._store.unreadable_error(_cause(error)) from error
 
     def saved_states(self, shape: str) -> list[StateRow]:
-        """Load saved states. Call before `replay`, which skips the events that they cover. Raises JournalError."""
+        """Load the saved states of the schema `shape`, and delete all others. Raises JournalError.
+
+        Call it before `replay`, which skips the events that they cover.
+        """
         try:
             return [StateRow(*row) for row in self._store.saved_states(shape)]
         except self._store.retryable_errors as error:
@@ -130,7 +131,7 @@ class Journal:
 
     def discard_saved_states(self) -> None:
         """Delete all saved states, so that `replay` yields every event. Raises JournalError."""
-        # Loading deletes the states of every other schema, and none has this one.
+        # No state has the empty schema, so this deletes them all.
         self.saved_states("")
 
     def replay(self, on_damage: Callable[[DamagedRow], None] | None = None) -> Iterator[Entry]:
@@ -140,18 +141,18 @@ class Journal:
         """
         errors: tuple[type[Exception], ...] = (*self._store.retryable_errors, ValueError)
         try:
-            last_n, count, at = self._store.read_event_stats()
+            last_number, count, newest_at = self._store.read_event_stats()
             # Events are numbered from 1 without gaps.
-            if last_n != count:
-                raise self._store.unreadable_error(f"{last_n - count} of {last_n} events are missing")
+            if last_number != count:
+                raise self._store.unreadable_error(f"{last_number - count} of {last_number} events are missing")
             for row in self._store.rows():
                 if (entry := self._decode(row, on_damage)) is not None:
                     self.last_event_at = entry.at
                     yield entry
-            self.last_event_number = last_n
-            self._next_n = last_n + 1
+            self.last_event_number = last_number
+            self._next_n = last_number + 1
             # The newest event may be covered by a saved state, and so not be yielded. Use its time unless damaged.
-            self.last_event_at = at if isinstance(at, float) else self.last_event_at
+            self.last_event_at = newest_at if isinstance(newest_at, float) else self.last_event_at
         except errors as error:
             raise self._store.unreadable_error(_cause(error)) from error
 
@@ -176,7 +177,7 @@ class Journal:
         """Have the writer thread create a deleted journal file again, with all its events."""
         if isinstance(self._store, SqliteStore):
             self._store.restore_wanted.set()
-            self._waiting.put({})
+            self._waiting.put({})  # wakes the writer
 
     def close(self) -> None:
         """Flush pending events, without retrying failures, and close the store."""
@@ -225,19 +226,19 @@ class Journal:
 
     def _commit_with_retries(self, rows: list[dict[str, Any]], states: list[StateRow], listener: Listener) -> bool:
         """Commit with retries. Returns False if the journal is closed first. Raises LeadLostError."""
-        troubled = False
+        has_failed = False
         while True:
             try:
                 self._commit(rows, states)
             except self._store.retryable_errors as error:
-                if not troubled:
-                    troubled = True
+                if not has_failed:
+                    has_failed = True
                     listener.on_error_changed(_cause(error))
                 if self._closing.wait(RETRY_S):
                     return False
                 continue
 
-            if troubled:
+            if has_failed:
                 listener.on_error_changed(None)
             if rows:
                 listener.on_committed(rows[-1]["n"])
@@ -249,6 +250,7 @@ class Journal:
             if rows or states:
                 self._store.commit(rows, [asdict(state) for state in states])
             else:
+                # PostgreSQL shows that the leader is alive. SQLite serves `restore_file`.
                 self._store.do_periodic_work()
         finally:
             self._committing_since = None

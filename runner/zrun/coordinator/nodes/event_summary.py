@@ -53,7 +53,10 @@ class Assignment:
 
 @dataclass(slots=True)
 class EventSummary:
-    """A summary of the events that one job's machine has received. Journaled fields change only through `note`."""
+    """A summary of the events that one job's machine has received.
+
+    Fields change through `note`. Those marked "not journaled" are set directly, and start afresh with each coordinator.
+    """
 
     # The nodes.
     heard: dict[str, NodeHeard] = field(default_factory=dict)
@@ -105,7 +108,7 @@ class EventSummary:
     """The suspicion of a hang that has not been cleared, if any."""
     suspended: bool = False
     rolled: int = 0
-    """The newest attempt in which a roll call explained a rank's failure."""
+    """The newest attempt with a *roll call*: a record of where its ranks were in their collectives when it failed."""
 
     duration_over: bool = False
     """Whether the machine has been told that this launch has used up its max_duration."""

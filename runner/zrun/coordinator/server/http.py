@@ -1,4 +1,7 @@
-"""The coordinator's listening socket, TLS certificate and token, shared by the follower and leader roles."""
+"""The coordinator's listening socket, TLS certificate and token.
+
+They outlast a `Server`, so that a coordinator keeps its address when it turns from a follower into the leader.
+"""
 
 import asyncio
 import contextlib

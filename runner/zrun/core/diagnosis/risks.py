@@ -1,4 +1,4 @@
-"""Names and words *resume risks*: signs that a resumed job may differ from an uninterrupted one.
+"""The codes and messages of *resume risks*: signs that a resumed job may differ from an uninterrupted one.
 
 A rank reports each risk under a code, such as the constants here. Most risks only cause a warning, unless the job sets
 `checkpoint.strict`.

@@ -1,6 +1,7 @@
 """The part of the hook table that says which parameters of a target its hooks rely on.
 
-A target whose hooks pass all arguments on unseen has no entry. An entry lists the leading parameters in order:
+A *target* is a library's function that zrun hooks. It has no entry if its hooks pass all arguments on unseen.
+An entry such as "_, optimizer, ..." for `GradScaler.step(self, optimizer, *args)` lists the leading parameters:
 
     name    a parameter with this name
     _       a parameter with any name, which the hooks take by its position

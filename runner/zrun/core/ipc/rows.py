@@ -13,10 +13,9 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import OPS, Phase
 
 ROW: Final = struct.Struct("<IIQQfffffIIIBcHBH?")
-"""rank, pid, step, collective sequence, progress age, phase age, step time, collective age, cpu share,
-epoch, ordinal, digest, phase, process state, flags, op, share of waiting (0 = not known, else 1..65535 for 0..1),
-meeting."""
+"""The fields are named in `RankRow.unpack`."""
 _SHARE_SCALE: Final = 65534
+"""A `wait_share` of 0..1 is stored as 1..65535, because 0 stands for None."""
 assert ROW.size == 64, ROW.size
 
 
@@ -63,7 +62,7 @@ _DONE: Final = int(Phase.DONE)
 class RankRow:
     """One rank's status at the time of a report.
 
-    `cpu_cores_used` is the number of cores used since the last report. `state` is the process state of /proc (R, S, D, T or Z), or
+    `cpu_cores_used` is the average since the last report. `state` is the process state of /proc (R, S, D, T or Z), or
     `?`. T means that the process is stopped.
     """
 
@@ -73,11 +72,9 @@ class RankRow:
     phase: Phase
     batch: BatchId | None
     progress_age_s: float
-    """Since the last sign of progress."""
     phase_age_s: float
     step_s: float
     collectives_entered: int
-    """Collectives entered so far."""
     coll_age_s: float
     """Since the current collective was entered, or since the last one was left."""
     coll_op: str
@@ -127,12 +124,12 @@ class RankRow:
             rank,
             pid,
             step,
-            seq,
-            age,
+            collectives_entered,
+            progress_age,
             phase_age,
             step_s,
             coll_age,
-            cpu,
+            cpu_or_stopped,
             epoch,
             ordinal,
             digest,
@@ -140,8 +137,8 @@ class RankRow:
             state,
             flags,
             op,
-            share,
-            meeting,
+            scaled_wait_share,
+            is_in_meeting,
         ) = ROW.unpack(row)
         if op >= len(OPS):
             raise ValueError(f"unknown collective {op}")
@@ -153,18 +150,18 @@ class RankRow:
             step=step,
             phase=Phase(phase),
             batch=BatchId(epoch, ordinal, digest) if ordinal else None,
-            progress_age_s=age,
+            progress_age_s=progress_age,
             phase_age_s=phase_age,
             step_s=step_s,
-            collectives_entered=seq,
+            collectives_entered=collectives_entered,
             coll_age_s=coll_age,
             coll_op=OPS[op],
-            cpu_cores_used=0.0 if letter == "T" else cpu,
+            cpu_cores_used=0.0 if letter == "T" else cpu_or_stopped,
             state=letter,
             flags=RowFlag(flags),
-            stopped_s=-cpu if letter == "T" else 0.0,
-            wait_share=(share - 1) / _SHARE_SCALE if share else None,
-            is_in_meeting=meeting,
+            stopped_s=-cpu_or_stopped if letter == "T" else 0.0,
+            wait_share=(scaled_wait_share - 1) / _SHARE_SCALE if scaled_wait_share else None,
+            is_in_meeting=is_in_meeting,
         )
 
 

@@ -81,7 +81,10 @@ def list_folder(folder: Path) -> list[Path]:
 
 
 def is_complete_zip(path: Path) -> bool:
-    """Return whether the file has the record that ends a zip archive. Raises OSError."""
+    """Return whether the file has the record that ends a zip archive. Raises OSError.
+
+    torch.save writes such an archive, and that record last. Only a comment of up to 64 KiB may follow it.
+    """
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         file.seek(max(0, size - _ZIP_END_BYTES - _ZIP_COMMENT_BYTES))

@@ -128,6 +128,7 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
 
 def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -> FileIndex | None:
     """Return a file's index, or add to `problems` why it cannot be read."""
+    # Close the previous file, since there may be more than a process can keep open.
     place.close_files()
     file, problem = _open_file(place, shard)
     try:
@@ -156,6 +157,7 @@ def _start_file(
     def collect() -> list[str]:
         chunk_problems = [message for future in futures for message in future.result()]
         header_problems = header_check.result()  # always awaited, because the file is closed next
+        # A damaged tensor is the more specific message, so the header is reported only if there is none.
         return chunk_problems or header_problems
 
     return collect

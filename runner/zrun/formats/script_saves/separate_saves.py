@@ -7,11 +7,10 @@ folder, its *root*. Here the root is `out/step-20`:
     out/step-20/optimizer.pt
     out/best/model.pt
 
-The root is the smallest folder with weights and an optimizer's state. `narrow_to_checkpoint` drops the other files only if they are
-clearly a further save, such as a best model or an export.
+The root is the smallest folder with weights and an optimizer's state. The other files are dropped from the Save only if
+they are clearly a further save, such as a best model or an export.
 
-Of a Save, `files` still exist, `lost_files` were later replaced or deleted, `layout` are all that it had, and `created_folders` are
-those that it created. `contents_by_file` says whether a file has weights or an optimizer's state.
+Of a Save, `files` still exist, `lost_files` were later replaced or deleted, and `layout` are all that it had.
 """
 
 from collections.abc import Sequence
@@ -23,7 +22,10 @@ from zrun.formats.script_saves.saves import OCCASIONAL, Save, pattern
 
 
 def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
-    """Return `save` with only the files of its checkpoint, or unchanged if they may all belong together."""
+    """Return `save` with only the files of its checkpoint, or unchanged if they may all belong together.
+
+    `saves` are the script's known saves, which show what folders belong to one save alone.
+    """
     is_in_one_folder = len({path.parent for path in (*save.files, *save.lost_files)}) < 2
     if is_in_one_folder:
         return save
@@ -33,13 +35,13 @@ def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     # These are all folders that have weights anywhere below them.
     weight_folders = {folder for path in files if _has_weights(save, path) for folder in path.parents}
     if not optimizer_folders or not weight_folders:
-        return save
+        return save  # no folder has both, as when the script saves only its weights
 
     roots = list(dict.fromkeys(_find_root(folder, weight_folders, save) for folder in optimizer_folders))
     # `pattern` masks numbers, so this finds roots that differ only in a number, like `rank-0` and `rank-1`.
     has_folder_per_rank = len(set(map(pattern, roots))) < len(roots)
     if has_folder_per_rank:
-        return save
+        return save  # a resume needs them all
 
     # Prefer a folder that is not named as the best model, and then the deepest one.
     root = min(roots, key=lambda folder: (bool(OCCASIONAL.search(folder.name)), -len(folder.parts)))
@@ -88,7 +90,7 @@ def _is_rest_dispensable(root: Path, save: Save) -> bool:
     files = save.state_files
     outside = [path for path in (*files, *save.lost_files) if not path.is_relative_to(root)]
     if not any(_has_weights(save, path) for path in outside):
-        return False
+        return False  # files such as scheduler.pt are no save by themselves, so the checkpoint may need them
 
     originals = {path.name: path for path in files if path.is_relative_to(root)}
     for path in outside:

@@ -54,6 +54,7 @@ class AdditionChanges:
 
         # An inherited variable may have changed without the user's intent. So it starts a new run only under Trainer or
         # Lightning, whose ranks can still recognize the old training and go back to its run (formats/other_runs.py).
+        # Only the runs of those frameworks have an `output_folder`.
         return bool(self.files.output_folder and self.changed_shell_variables)
 
     def _has_other_arguments(self, old_additions: JobFileRecord) -> bool:

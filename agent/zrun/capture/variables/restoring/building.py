@@ -68,9 +68,10 @@ def build(node: Node) -> Any:
         return bytes.fromhex(node["content"]) if class_name == "bytes" else node["content"]
     if kind == Kind.FUNCTION:
         function = atoms.look_up(*shape)
+        # The shape is the saved function's name, which may by now be bound to something else.
         return function if callable(function) and atoms.name_of(function) == shape else MISSING
     if kind == Kind.LOG and Path(node["content"]).exists():
-        # The content is the log's path, and the shape is the rest of its mode, such as "b".
+        # The script had this file open for writing. The content is its path, and the shape the rest of its mode ("b").
         return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
     if kind == Kind.CLOSED:  # a closed file, for which any other closed file will do
         with open(os.devnull) as closed:  # noqa: PTH123
@@ -101,9 +102,9 @@ def _build_instance(saved_class: Any, shape: list[Any]) -> Any:
         _, _, maxlen = shape
         deque.__init__(instance, (), maxlen)
     elif issubclass(saved_class, nn.Module):
-        nn.Module.__init__(instance)
+        nn.Module.__init__(instance)  # creates torch's own dicts of parameters, buffers and hooks
     elif issubclass(saved_class, DataLoader):
-        set_attribute(instance, "_iterator", None)
+        set_attribute(instance, "_iterator", None)  # torch expects this attribute, but the node omits it
     return instance
 
 
@@ -135,9 +136,10 @@ def set_content(node: Node, value: Any) -> None:
         for item in [item for item in value if item not in saved]:
             set.discard(value, item)
         set.update(value, iter(saved))
-    elif kind == Kind.INPUT:
+    elif kind == Kind.INPUT:  # a file that is open for reading
         value.seek(content)
-    elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:  # HELD is a tensor of a model or optimizer
+    elif kind in {Kind.TENSOR, Kind.HELD} and value.is_leaf:
+        # HELD is a tensor of a model or optimizer. torch lets only a leaf change this flag.
         value.requires_grad = content
 
 

@@ -107,9 +107,11 @@ class OwnFolders:
 
     def _has_foreign(self, path: Path, *, checks_folders: bool) -> bool:
         """Return whether `path` is or holds a checkpoint that the ledger lacks, or optionally such a folder."""
+        # The ledger does not list the contents of these, but they come from this job's framework, zrun or Python.
         if path in self._framework_saves or path.name.startswith((".zrun-", "__pycache__")):
             return False
         if not is_folder(path):
+            # Only a checkpoint counts. Any other unknown file, such as a log, is renamed along with the folder.
             return path not in self._known and file_types.kind_of_name(path) is Kind.STATE
         is_foreign = checks_folders and path not in self._known
         return is_foreign or any(self._has_foreign(part, checks_folders=checks_folders) for part in path.iterdir())

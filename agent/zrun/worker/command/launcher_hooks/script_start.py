@@ -26,7 +26,7 @@ class ScriptStart(NamedTuple):
 
     @property
     def program(self) -> list[str]:
-        """The arguments without the interpreter's options, as far as those take no value."""
+        """The arguments without the interpreter's leading flags: `-u train.py --lr 1` gives `train.py --lr 1`."""
         return list(dropwhile(lambda word: word.startswith("-") and word != "-m", self.arguments))
 
 
@@ -52,6 +52,7 @@ def is_one_of_srun_tasks() -> bool:
     if variables.get("SLURM_STEP_NUM_TASKS", "1") == "1" or "TORCHELASTIC_RUN_ID" in variables:
         return False
     folder = CommandFolder.from_env()
+    # In `srun zrun ...`, the command and this process are in one Slurm step. An srun below zrun makes another.
     return folder is not None and folder.context().slurm_step == variables.get("SLURM_STEP_ID")
 
 

@@ -96,16 +96,16 @@ def doctor(
 
     python = ""
     workdir = ""
-    disabled: list[str] = []
+    disabled_hooks: list[str] = []
     if job:
         python = job.python or ""
         workdir = job.workdir
-        disabled = job.disable_hooks
+        disabled_hooks = job.disable_hooks
     if only_hooks:
         if as_json:
-            console.put_json({"hooks": hooks.to_json(disabled)})
+            console.put_json({"hooks": hooks.to_json(disabled_hooks)})
         else:
-            console.put("\n".join(hooks.listing(disabled)))
+            console.put("\n".join(hooks.listing(disabled_hooks)))
         return Exit.DONE
 
     address = coordinator or env.get(env.COORDINATOR)
@@ -134,11 +134,11 @@ def doctor(
             )
 
     if as_json:
-        console.put_json(_to_json(checks, facts, disabled))
+        console.put_json(_to_json(checks, facts, disabled_hooks))
     else:
         _show(checks)
         console.put("\nhooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
-        for line in hooks.summary(disabled):
+        for line in hooks.summary(disabled_hooks):
             console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
     return Exit.DONE if _is_healthy(checks) else Exit.OWN_FAILURE
 
@@ -152,7 +152,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
     from zrun.doctor.gpu_runs import GpuRuns
 
     workdir = job.workdir if job else "."
-    disabled = job.disable_hooks if job else []
+    disabled_hooks = job.disable_hooks if job else []
     scratch = Path(tempfile.mkdtemp(prefix="zrun-doctor-"))
     checks: list[CheckResult] = []
     keep_logs = False
@@ -164,19 +164,19 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
                 _show([check])
 
     try:
-        runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
-        facts = probe_node(runs.spec.python or default_python(), workdir, folder)
+        gpu_runs = GpuRuns(scratch, find_rank_packages()["worker"], job, overrides)
+        facts = probe_node(gpu_runs.spec.python or default_python(), workdir, folder)
         add(judge_node("", facts))
 
         first_gpu_check = len(checks)
-        gpus, error = runs.find_gpus()
+        gpus, error = gpu_runs.find_gpus()
         if not gpus:
             text = f"the job's torch finds no GPU that it can use with NCCL{f': {error}' if error else ''}"
             add([CheckResult("gpus", Severity.PROBLEM, text, "run this on a GPU node, with a CUDA build of torch")])
         else:
             if not as_json:
                 console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
-            add(check_gpus(runs, len(gpus)))
+            add(check_gpus(gpu_runs, len(gpus)))
             # `way_out` is the advice of a check that has found something wrong.
             keep_logs = any(check.way_out for check in checks[first_gpu_check:])
     finally:
@@ -184,18 +184,18 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
             shutil.rmtree(scratch, ignore_errors=True)
 
     settings = list(overrides)
-    if disabled:
-        settings.insert(0, f"disable_hooks={','.join(disabled)}")
+    if disabled_hooks:
+        settings.insert(0, f"disable_hooks={','.join(disabled_hooks)}")
     # The report has all GPU checks, but of the machine's checks only those that are not OK.
     machine_findings = [check for check in checks[:first_gpu_check] if check.weight is not Severity.OK]
     results = machine_findings + checks[first_gpu_check:]
-    anonymizer = _make_anonymizer(job, runs.variables, [folder, str(scratch), runs.spec.python or ""])
+    anonymizer = _make_anonymizer(job, gpu_runs.variables, [folder, str(scratch), gpu_runs.spec.python or ""])
     report = format_report(f"{facts['zrun']} {find_commit()}".strip(), facts, gpus, settings, results, anonymizer)
     file = _write_report(report)
 
     if as_json:
         report_fields = {"report": report, "report_file": file, "logs": str(scratch) if keep_logs else None}
-        console.put_json(_to_json(checks, {"": facts}, runs.spec.disable_hooks) | report_fields)
+        console.put_json(_to_json(checks, {"": facts}, gpu_runs.spec.disable_hooks) | report_fields)
     else:
         logs_note = f"\nthe logs, which are private, are in {scratch}" if keep_logs else ""
         console.put(f"{logs_note}\nthis report is meant for sharing:\n")

@@ -57,8 +57,7 @@ def _backoff(job: Job, attempt: AttemptRecord, restart: Restart, fault: FaultCla
 
 def charge_restart_budgets(job: Job, attempt: AttemptRecord, verdict: Verdict, decision: Decision) -> None:
     """Charge the decision to the job's restart budgets, and record what later attempts and decisions need."""
-    # The job does not pay for new nodes on which it could not start (`nodes_unable_to_start`), nor for a failure that zrun or an outage
-    # has caused (`is_exempt_from_limits`).
+    # The job does not pay for new nodes on which it could not start, nor for a failure due to zrun or an outage.
     if decision.nodes_unable_to_start or decision.is_exempt_from_limits:
         return
 
@@ -67,14 +66,16 @@ def charge_restart_budgets(job: Job, attempt: AttemptRecord, verdict: Verdict, d
     spent.same_as = verdict.same_as
     # Later attempts wait for the GPU in these steps, to find the one that causes a device error.
     spent.sync_steps = decision.sync_steps or spent.sync_steps
-    # Since version 3 of the rules, zrun holds no host memory in the attempts after one that has run out of it.
+    # After an attempt has run out of host memory, as opposed to GPU memory, zrun holds none in later attempts.
+    # Jobs that were journaled before version 3 of the rules must replay without this.
     if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
         spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
 
-    # A `move` puts ranks on another node, to show whether their failure follows them. Like a fault of the
-    # infrastructure, such an experiment does not count as an attempt without progress.
+    # A `move` puts ranks on another node, to show whether their failure follows them.
     spent.move = decision.move or spent.move
+    # Count attempts without progress, except after a fault such as a lost node, or when such an experiment follows.
     if verdict.fault not in INFRASTRUCTURE_FAULTS and decision.move is None:
+        # Finding bad data counts as progress, because the next attempt leaves it out.
         advanced = made_progress(attempt) or bool(decision.data_to_quarantine)
         spent.without_progress = 0 if advanced else spent.without_progress + 1
 
@@ -97,6 +98,7 @@ def remaining_budgets(job: Job) -> dict[str, int]:
     budgets: dict[str, int] = {}
     for fault in FaultClass:
         limit = budget_limit(job, fault)
+        # These classes have no budget of their own to show.
         if limit is not None and fault not in {FaultClass.SETUP, FaultClass.OUTAGE, *UNCHARGED}:
             budgets[fault.value] = max(0, limit - job.spent.by_class.get(fault, 0))
     return budgets

@@ -41,15 +41,18 @@ def decide_by_blame(
     if crashes >= MAX_CRASHES:
         return _crash_loop(verdict, crashes)
 
-    recurs = not may_be_coincidence(verdict.failure)
+    # A kill from outside, for example, may hit twice by chance.
+    is_expected_to_recur = not may_be_coincidence(verdict.failure)
     if blame.culprit is Culprit.BUG:
         return Decision(
             restart=False,
             reason=blame.reason,
             hint=blame.hint,
-            is_expected_to_recur=recurs,
+            is_expected_to_recur=is_expected_to_recur,
             first_incident=blame.first_incident,
         )
+
+    # A retry is worthwhile if it will show who is to blame, if the job advances, or after a fault such as a lost node.
     if blame.culprit is Culprit.UNDECIDED or made_progress(attempt) or verdict.fault in INFRASTRUCTURE_FAULTS:
         return None
 
@@ -58,19 +61,19 @@ def decide_by_blame(
     if failures_in_a_row <= allowed:
         return None
     reason = f"{failures_in_a_row} attempts in a row without progress (max_without_progress {allowed})"
-    return Decision(restart=False, reason=reason, is_expected_to_recur=recurs)
+    return Decision(restart=False, reason=reason, is_expected_to_recur=is_expected_to_recur)
 
 
 def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) -> Decision:
     """Restart without the bad data, or fail if the quarantine, the user's rules or the budget do not allow that."""
-    # `data_to_quarantine` is the data to leave out from now on. `data_to_unquarantine` is set if data was left out, and the failure came anyway.
+    # Fail if leaving data out has not helped, or if there is none that may be left out. `poison.reason` says which.
     if poison.data_to_unquarantine or not poison.data_to_quarantine:
-        recurs = bool(poison.data_to_unquarantine)
+        is_expected_to_recur = bool(poison.data_to_unquarantine)
         return Decision(
             restart=False,
             reason=poison.reason,
             data_to_unquarantine=poison.data_to_unquarantine,
-            is_expected_to_recur=recurs,
+            is_expected_to_recur=is_expected_to_recur,
             hint=poison.hint,
         )
 
