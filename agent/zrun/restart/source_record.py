@@ -62,8 +62,8 @@ class Sources:
         self._run = RunFolder(record.parents[1])  # the record is RUN/audit/sources-RANK.json
         self._below_workdir = os.path.join(Path.cwd(), "")  # noqa: PTH118 - with a final slash
         self._named = set(map(_absolute, named))
-        self._opened = _FirstFiles()
-        self._written = _FirstFiles()
+        self._read_files = _FirstFiles()
+        self._written_files = _FirstFiles()
         self._marked: set[str] = set()
         self._digests: dict[str, str] = {}
         self._seen_modules: set[str] = set()
@@ -90,7 +90,7 @@ class Sources:
         file = _absolute(name)
         if file.endswith(".pyc") or not self._may_be_settings(file):
             return
-        if not self._opened.admit(file):
+        if not self._read_files.admit(file):
             return  # it was read before, or is one of very many, whose edits then go unreported
         with suppress(OSError):
             path = Path(file)
@@ -117,17 +117,19 @@ class Sources:
             return
 
         with suppress(OSError):
-            # A file in this record always gets its mark. Any other needs one only in case it is recorded as settings
-            # later, or by another rank, so the number of such marks is limited.
-            if file not in self._digests:
-                if not self._may_be_settings(file):
-                    return
-                # Each rank may create many files of its own, such as shards. So only rank 0 marks those that are new.
-                may_be_marked = self._marks_new_files or Path(file).exists()
-                if not may_be_marked or not self._written.admit(file):
-                    return
-            self._marked.add(file)
-            self._storage.post(partial(_write, self._run.result_mark(file), file))
+            if file in self._digests or self._admit_unrecorded(file):
+                self._marked.add(file)
+                self._storage.post(partial(_write, self._run.result_mark(file), file))
+
+    def _admit_unrecorded(self, file: str) -> bool:
+        """Return whether a written file that is not in the record gets a result mark.
+
+        It needs one only in case it is recorded as settings later, or by another rank, so their number is limited.
+        """
+        if not self._may_be_settings(file):
+            return False
+        may_be_marked = self._marks_new_files or Path(file).exists()
+        return may_be_marked and self._written_files.admit(file)
 
     def writes_to(self, folder: Path) -> None:
         """Note the training's output folder for later launches, in place of any earlier one.

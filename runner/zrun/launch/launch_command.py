@@ -132,16 +132,16 @@ class _OldLaunch(NamedTuple):
     """How today's words differ from the old ones, or None if even their number does."""
 
 
-def _compare_with_old_run(command: LaunchCommand, record: CommandRecord) -> Differences | None:
+def _compare_with_old_run(current: LaunchCommand, record: CommandRecord) -> Differences | None:
     """Compare with a run of a release up to 0.4.0. Return None if it cannot be this launch's."""
-    old = _read_old_launch(command, record.folder)
+    old = _read_old_launch(current, record.folder)
     if old.word_differences is None:
         return None
     # The settings are equal if today's, together with the old key, give the recorded digest.
     if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
         return None
 
-    variables = command.invocation.identity.variables
+    variables = current.invocation.identity.variables
     # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
     unrecorded = old.launch.changing_variables
     changed = old_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
@@ -152,24 +152,24 @@ def _compare_with_old_run(command: LaunchCommand, record: CommandRecord) -> Diff
     return Differences(old.word_differences.words, changed, has_moved)
 
 
-def _read_old_launch(command: LaunchCommand, folder: RunFolder) -> _OldLaunch:
-    launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, command.old_command))
+def _read_old_launch(current: LaunchCommand, folder: RunFolder) -> _OldLaunch:
+    launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, current.old_command))
     if launch is None:
-        return _assume_first_launch(command)
+        return _assume_first_launch(current)
 
     # Each launch got a `checkpoint.dir` of its own, which must not count as a changed setting.
-    checkpoint = msgspec.structs.replace(command.spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
-    spec = msgspec.structs.replace(command.spec, checkpoint=checkpoint)
+    checkpoint = msgspec.structs.replace(current.spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
+    spec = msgspec.structs.replace(current.spec, checkpoint=checkpoint)
     # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
     read_digests = sources.read(sources.locate(folder.root, 0)).values()
-    return _OldLaunch(launch, spec, old_records.compare_words(launch.words, command.invocation.own_words, read_digests))
+    return _OldLaunch(launch, spec, old_records.compare_words(launch.words, current.invocation.own_words, read_digests))
 
 
-def _assume_first_launch(command: LaunchCommand) -> _OldLaunch:
+def _assume_first_launch(current: LaunchCommand) -> _OldLaunch:
     """Stand in for a launch whose run directory is gone, so that only the record beside its checkpoints is left.
 
     This builds the key that a command's first launch, number 0, would have had with today's words. If the old words
     were different, so was the key, and `_compare_with_old_run` rejects the run.
     """
-    key = digest([command.old_command, digest(command.spec.run), 0])
-    return _OldLaunch(LaunchRecord(0, key=key), command.spec, Differences())
+    key = digest([current.old_command, digest(current.spec.run), 0])
+    return _OldLaunch(LaunchRecord(0, key=key), current.spec, Differences())

@@ -60,12 +60,12 @@ async def run_check(
         commands.append([*command, str(first_rank + local_rank), str(2 * process_count), str(device), str(limit_s)])
 
     # The coordinator times the all-reduce without the imports, so tell it when the last process has got there.
-    computing = process_count
+    unready_processes = process_count
 
     def on_reducing() -> None:
-        nonlocal computing
-        computing -= 1
-        if not computing and check.report_reducing:
+        nonlocal unready_processes
+        unready_processes -= 1
+        if not unready_processes and check.report_reducing:
             report_reducing()
 
     runs = (_run_process(argv, variables, spec.workdir, check.timeout_s, on_reducing) for argv in commands)

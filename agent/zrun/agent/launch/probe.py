@@ -28,7 +28,7 @@ from zrun.core.host import syscalls
 from zrun.core.host.ports import PORTS, is_free
 
 # A program for the job's interpreter, which may have other packages than the agent's.
-_TORCH: Final = """
+_TORCH_PROGRAM: Final = """
 import contextlib, json, sys
 found = {"version": sys.version.split()[0], "libraries": {}}
 for name in ("transformers", "accelerate", "deepspeed", "pytorch-lightning", "lightning"):
@@ -100,7 +100,7 @@ def _run_probe(probe: Callable[[], dict[str, Any]]) -> dict[str, Any]:
 def _torch(python: str, workdir: str) -> dict[str, Any]:
     """Import torch with the job's interpreter, in the job's working directory."""
     process = subprocess.run(
-        [python, "-c", _TORCH],
+        [python, "-c", _TORCH_PROGRAM],
         capture_output=True,
         text=True,
         errors="replace",

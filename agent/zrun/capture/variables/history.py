@@ -21,7 +21,7 @@ _UNCREATABLE_KINDS: Final = frozenset({Kind.FIXED, Kind.CACHE, Kind.GENERATOR, K
 """CACHE is a function under `lru_cache`, INPUT a file open for reading, and FIXED any other that zrun cannot create."""
 
 
-class _Fixed(NamedTuple):
+class _UncreatableValue(NamedTuple):
     """A value that zrun cannot create, as the first survey saw it."""
 
     object_id: int
@@ -46,9 +46,9 @@ class History:
     """The paths of the values that training has changed, in any attempt."""
     baseline_scope_names: set[str] = field(default_factory=set)
     """The names of the frames, modules and classes at the baseline."""
-    _fixed: dict[str, _Fixed] = field(default_factory=dict)
+    _uncreatable_by_path: dict[str, _UncreatableValue] = field(default_factory=dict)
     """The values at the baseline that a resume could not make, by path."""
-    _fixed_ids: set[int] = field(default_factory=set)
+    _uncreatable_ids: set[int] = field(default_factory=set)
 
     @classmethod
     def of(cls, own: OwnCode) -> "History":
@@ -85,16 +85,16 @@ class History:
 
         # What exists at the baseline is taken to come from the set-up, which a restart runs again.
         if not self.has_baseline:
-            self._fixed[path] = _Fixed(id(value), view.shape)
-            self._fixed_ids.add(id(value))
+            self._uncreatable_by_path[path] = _UncreatableValue(id(value), view.shape)
+            self._uncreatable_ids.add(id(value))
             return
         if is_late:
             return  # the loops may create it again
 
         subject = f"is a {type(value).__name__} that training has"
-        at_baseline = self._fixed.get(path)
+        at_baseline = self._uncreatable_by_path.get(path)
         # A value is new only if both its path and its identity are. Otherwise it was merely moved or replaced.
-        if at_baseline is None and id(value) not in self._fixed_ids:
+        if at_baseline is None and id(value) not in self._uncreatable_ids:
             raise refuse_value(path, f"{subject} created, and that a resume could not create again")
         if at_baseline is not None and at_baseline.object_id == id(value) and at_baseline.shape != view.shape:
             raise refuse_value(path, f"{subject} changed, and that a resume could not change again")

@@ -33,19 +33,19 @@ class RunCheck:
         self._rank = rank
         self._earlier_settings: Mapping[str, str] = {}
         """Empty if there is no interrupted training."""
-        self._auto_resume_mark: Path | None = None
+        self._auto_resume_marker: Path | None = None
         """Set only if zrun has continued an old run without `--resume`: the path of the file that said so."""
 
     def begin(self) -> None:
         """Find out whether the user has asked to continue this run, or zrun has guessed."""
-        self._auto_resume_mark = _consume_mark(RunFolder(Path(env.get(env.RUN_DIR))).auto_resume_marker)
+        self._auto_resume_marker = _consume_marker(RunFolder(Path(env.get(env.RUN_DIR))).auto_resume_marker)
 
     def compare_with(self, call: Call, interrupted: TrainingRecord) -> None:
         """Check the output folder, and remember the earlier settings for `compare_settings`."""
         self._earlier_settings = interrupted.settings
         before = interrupted.call
-        if self._auto_resume_mark and not call_matching.is_same_folder(call, before, time.time()):
-            self._refuse(self._auto_resume_mark, f"the output folder was {before.directory}, not {call.directory}")
+        if self._auto_resume_marker and not call_matching.is_same_folder(call, before, time.time()):
+            self._refuse(self._auto_resume_marker, f"the output folder was {before.directory}, not {call.directory}")
 
     def compare_settings(self, now: Mapping[str, str], warning: str) -> None:
         """Warn if the settings differ from those of the interrupted training.
@@ -55,15 +55,15 @@ class RunCheck:
         """
         if not (edits := settings.differences(self._earlier_settings, now)):
             return
-        if self._auto_resume_mark:
-            self._refuse(self._auto_resume_mark, edits)
+        if self._auto_resume_marker:
+            self._refuse(self._auto_resume_marker, edits)
         if warning:
             self._rank.warn(f"{warning}: {edits}")
 
-    def _refuse(self, mark: Path, edits: str) -> NoReturn:
+    def _refuse(self, marker_file: Path, edits: str) -> NoReturn:
         """Fail the run, so that the same command starts a new one."""
         # The launching command reads the marker file of a failed run. Text in it says why the run was refused.
-        write_text(mark, edits)
+        write_text(marker_file, edits)
         problem = f"this is another training than the one that was interrupted: {edits}"
         hint = "The same command now starts a new run. To continue the old one, add --resume."
         self._end_job(ANOTHER_TRAINING, problem, hint)
@@ -88,12 +88,12 @@ class RunCheck:
 
 
 @functools.cache
-def _consume_mark(mark: Path) -> Path | None:
+def _consume_marker(marker_file: Path) -> Path | None:
     """Delete the marker file, so that later attempts do not see it, and return its path if it existed.
 
     The cache gives the same answer to all trainings of this attempt.
     """
     with suppress(OSError):
-        mark.unlink()
-        return mark
+        marker_file.unlink()
+        return marker_file
     return None

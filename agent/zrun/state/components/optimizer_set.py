@@ -88,7 +88,7 @@ class OptimizerSet:
             f"{component}/{name}" for component, model in self.models.items() for name in model.ddp_synced_parameters
         }
 
-        def copies(name: str) -> Replication:
+        def replication_of(name: str) -> Replication:
             """EQUAL if DDP keeps this parameter equal on all ranks, and OWN if each rank's copy may differ."""
             return Replication.EQUAL if name in synced else Replication.OWN
 
@@ -102,10 +102,16 @@ class OptimizerSet:
             partitions = self.engines.partitions(optimizer)
             partitions_by_id = self.engines.partitions_by_tensor_id
             if partitions is None:
-                saver = OptimizerState(name, optimizer, parameters, copies, initial_groups)
+                saver = OptimizerState(name, optimizer, parameters, replication_of, initial_groups)
             else:
                 saver = PartitionedOptimizerState(
-                    name, optimizer, parameters, copies, initial_groups, groups=partitions, weights=partitions_by_id
+                    name,
+                    optimizer,
+                    parameters,
+                    replication_of,
+                    initial_groups,
+                    groups=partitions,
+                    weights=partitions_by_id,
                 )
             savers.append(saver)
         return savers

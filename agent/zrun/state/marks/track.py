@@ -18,7 +18,7 @@ _CHEAP_S: Final = 0.05
 """A mark that costs less is also taken whenever the position has doubled, which serves short trainings."""
 _CHECKED_BATCHES: Final = 4
 """If the marks allow it, a seek is checked by at least this many batches of each worker."""
-_DIGESTS: Final = 128
+_LATEST_DIGESTS: Final = 128
 """How many of the latest batches' digests are kept, in addition to those within a Track's `look_back`."""
 _FIRST_DIGESTS: Final = 32
 
@@ -64,7 +64,7 @@ class Track:
         self._checked_batches = _CHECKED_BATCHES * workers
         self._look_back = look_back
         self._marks: deque[Mark] = deque()
-        self._digests: deque[int | None] = deque(maxlen=_DIGESTS + look_back)
+        self._digests: deque[int | None] = deque(maxlen=_LATEST_DIGESTS + look_back)
         self._cost_s = 0.0
         """How long the latest mark took."""
         self._due_at = 0.0
@@ -85,7 +85,8 @@ class Track:
             return False
         if not self._marks or time.monotonic() >= self._due_at:
             return True
-        return self._cost_s < _CHEAP_S and self.position >= 2 * self._last_mark_position
+        has_position_doubled = self.position >= 2 * self._last_mark_position
+        return self._cost_s < _CHEAP_S and has_position_doubled
 
     def add(self, mark: Mark, cost_s: float) -> None:
         """Keep a mark that took `cost_s`, and schedule the next. Call it once the batch after the mark has arrived."""

@@ -110,7 +110,7 @@ class ManagedTraining(Saver):
 
         It has the `newest` state, and the `step` and `values` to save next. `open()` returns the ranks' connection.
         """
-        self._saver = self._sequence.saver
+        self._state_saver = self._sequence.saver
         """Takes and restores zrun's snapshots and checkpoints."""
         self._policy: CachePolicy | None = None
         """Decides which steps zrun writes to disk. These checkpoints are called the *cache*."""
@@ -121,7 +121,7 @@ class ManagedTraining(Saver):
         """Identifies this training across attempts."""
         self._offer = StateOffer(self._context, self._sequence, checkpoints)
         """Knows whether this training resumes from zrun's newest state."""
-        self._unclaimed_step: int | None = None
+        self._deferred_claim_step: int | None = None
         """The job's step beyond which earlier attempts' saves are still to be invalidated; see `_adopt`."""
         self._errors = TrainingErrors(self._training, self._offer)
         self._generators: dict[str, Any] | None = None
@@ -258,9 +258,9 @@ class ManagedTraining(Saver):
         # The resume from the framework's older checkpoint may fail too. zrun's newer state must then still be valid.
         defers_claim = self._offer.step > done
         if defers_claim:
-            self._unclaimed_step = self._sequence.step
-        self._saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not defers_claim)
-        self._saver.save_initial(restored=None)
+            self._deferred_claim_step = self._sequence.step
+        self._state_saver.adopt({"training": self.id}, strategy, self._context.rank, claims=not defers_claim)
+        self._state_saver.save_initial(restored=None)
 
     def _resume(self, saved: Saved, build: Callable[[], TrainingParts]) -> None:
         """Load the accepted state into the training's objects, and continue the count of steps from it."""
@@ -270,7 +270,9 @@ class ManagedTraining(Saver):
                 raise CheckpointError("zrun's saving was switched off before it could restore")
             state, strategy = self._attach(build)
             self._framework_checkpoints.optimizers_built(settings.of_groups(state.param_groups()), restored=True)
-            restored = self._saver.restore({"training": self.id}, total=None, strategy=strategy, data_rank=context.rank)
+            restored = self._state_saver.restore(
+                {"training": self.id}, total=None, strategy=strategy, data_rank=context.rank
+            )
         if restored is None or restored.run_state["step"] != saved.step:
             raise CheckpointError(
                 f"zrun's state of step {saved.step} turned out to be unusable",
@@ -282,7 +284,7 @@ class ManagedTraining(Saver):
         self._sequence.values = restored.run_state
         self._align_steps(saved.step, job_step=restored.step)
         self._errors.restored_step = self._sequence.step
-        self._saver.save_initial(restored)
+        self._state_saver.save_initial(restored)
         if context.rank == 0:
             failed_restores.record_restore(saved.step)
         if (tracker := hooks.current()) is not None:
@@ -313,7 +315,7 @@ class ManagedTraining(Saver):
 
         if problems := self._sequence.open().gather_errors(problem):
             raise CheckpointError(next(iter(problems.values())))
-        self._saver.attach(state)
+        self._state_saver.attach(state)
         self._state = state
         return state, strategy
 
@@ -330,10 +332,10 @@ class ManagedTraining(Saver):
         verifier = verifier_of(self._context)
         # The verifier records the steps after each capture, so that a resume from it can be compared with them.
         state.on_capture = lambda *_: verifier.record_steps(after_checkpoint=False)
-        self._saver.start_snapshots(restored=None)  # even after a restore, whose step thus gets no new snapshot
+        self._state_saver.start_snapshots(restored=None)  # even after a restore, whose step thus gets no new snapshot
         self._policy = CachePolicy(sequence, self._framework_checkpoints, self._step_offset)
-        self._saver.policy = self._policy
-        self._saver.after_snapshot = self._snapshot_frameworks_save
+        self._state_saver.policy = self._policy
+        self._state_saver.after_snapshot = self._snapshot_frameworks_save
 
         sequence.newest = None
         sequence.use = Use.TAKEN
@@ -383,9 +385,9 @@ class ManagedTraining(Saver):
         framework_steps_of(self._context).on_safe_point(step)
 
     def _advance(self, step: int, position: dict[str, Any]) -> None:
-        if self._unclaimed_step is not None:
-            self._saver.checkpoints.claim(self._unclaimed_step)
-            self._unclaimed_step = None
+        if self._deferred_claim_step is not None:
+            self._state_saver.checkpoints.claim(self._deferred_claim_step)
+            self._deferred_claim_step = None
         self._framework_step = step
         self._sequence.step = step + self._step_offset
         self._sequence.values = {
@@ -398,7 +400,7 @@ class ManagedTraining(Saver):
     # Overrides of Saver. `safe_point` has the Training end the step, which calls `snapshot` and then `save`.
 
     def begin_step(self) -> None:
-        self._saver.begin_step()
+        self._state_saver.begin_step()
 
     def snapshot(self, *, last: bool) -> None:
         # Take no snapshot after a step whose batch was skipped as bad. It has added no work, and the job needs the
@@ -407,7 +409,7 @@ class ManagedTraining(Saver):
         if skipped and not last and any_batch_at(self._training.step) in skipped:
             return
         if self._is_running and self._can_save_attributes():
-            self._saver.snapshot(last=last)
+            self._state_saver.snapshot(last=last)
 
     def _can_save_attributes(self) -> bool:
         """Return whether the attributes can be saved, and switch the saving off if not.
@@ -428,19 +430,19 @@ class ManagedTraining(Saver):
     def _snapshot_frameworks_save(self) -> None:
         """Snapshot a step that the framework has saved, so that a restart does not need that checkpoint."""
         if self._framework_saved:
-            self._saver.snapshot_now(last=False)
+            self._state_saver.snapshot_now(last=False)
 
     def save_requested(self) -> None:
         self._sequence.cache.note_user_request(self._training.step)
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:
-        status = self._saver.save(request, last=last)
+        status = self._state_saver.save(request, last=last)
         if status is SaveStatus.SAVED:
             verifier_of(self._context).record_steps(after_checkpoint=True)
         return status
 
     def on_any_rank(self, own: bool) -> bool:
-        return self._saver.on_any_rank(own)
+        return self._state_saver.on_any_rank(own)
 
     # After the last step
 
@@ -459,7 +461,7 @@ class ManagedTraining(Saver):
         with self.guard:
             if step > self._framework_step:
                 self._end_last_step(step, position)
-            self._saver.finish()
+            self._state_saver.finish()
             # zrun's checkpoints may now be deleted, unless the job was stopped and will resume from them.
             if not self.was_stop_requested() and self._context.rank == 0:
                 with in_phase(self._context, Phase.SAVE):
@@ -470,7 +472,7 @@ class ManagedTraining(Saver):
 
     def _end_last_step(self, step: int, position: dict[str, Any]) -> None:
         """Snapshot a step after which the loop has ended without reaching another safe point."""
-        saver = self._saver
+        saver = self._state_saver
         self._advance(step, position)
         self._framework_saved = False
         saver.checkpoints.finish()  # a save in progress may be reading the snapshot's memory
@@ -486,18 +488,18 @@ class ManagedTraining(Saver):
             # If a full disk has ended the training, free zrun's own space now, because the script may catch the error.
             room.make_room(sys.exc_info()[1])
             with suppress(Exception), in_phase(self._context, Phase.SAVE):
-                self._saver.leave()
+                self._state_saver.leave()
         self._attribute_state = None
         if self._state is not None:
             self._state = None
-            self._saver.attach(TrainState())
+            self._state_saver.attach(TrainState())
 
     def _release(self) -> None:
         if self._is_running:
             self._sequence.use = Use.FREE
-        if self._saver.policy is self._policy:  # the saver is shared, so leave another training's policy alone
-            self._saver.policy = DiskPolicy()
-            self._saver.after_snapshot = None
+        if self._state_saver.policy is self._policy:  # the saver is shared, so leave another training's policy alone
+            self._state_saver.policy = DiskPolicy()
+            self._state_saver.after_snapshot = None
         self._training.remove_saver(self)
         if self._extra_saver is not None:
             self._training.remove_saver(self._extra_saver)

@@ -16,7 +16,7 @@ from zrun.state.snapshot.slot import Slot
 from zrun.state.tensors.side_copy import SideCopy
 from zrun.state.tensors.staging import Spread
 
-_SEALED_IN_THREADS: Final = 256 << 20
+_MIN_BYTES_FOR_THREADS: Final = 256 << 20
 """From this size, the digests of an overlapped copy are computed by several threads."""
 
 
@@ -59,7 +59,7 @@ def seal_snapshot(
     started_at = time.perf_counter()
     try:
         with ThreadPoolExecutor(threads, "zrun-digest") as pool:
-            spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _SEALED_IN_THREADS else map
+            spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _MIN_BYTES_FOR_THREADS else map
             if side is not None:
                 side.run(spread)
             slot.seal(header, spread)

@@ -185,10 +185,10 @@ def _agent_variables(private_folder: str, folder: RunFolder) -> dict[str, str]:
 
 
 def _start_agent(
-    spec: JobSpec, node: str, private: str, variables: dict[str, str], log: BinaryIO
+    spec: JobSpec, node: str, private_folder: str, variables: dict[str, str], log: BinaryIO
 ) -> "subprocess.Popen[bytes]":
-    """Start this node's agent, which finds the coordinator through the folder `private`."""
-    options = ["--embedded", private, "--node", node, "--own-env", "--respawn"]
+    """Start this node's agent, which finds the coordinator through `private_folder`."""
+    options = ["--embedded", private_folder, "--node", node, "--own-env", "--respawn"]
     options += ["--label", f"{NPROC}={spec.nproc_per_node}"]
     return subprocess.Popen(
         zrun("agent", *options),

@@ -74,7 +74,7 @@ class Gateway:
         """The gateways of the launches that this process serves for the job's command, by their ids."""
 
         self._api: ASGIApp | None = None
-        self._launch_routes = serve_launch(commands, self._pass_to_api)
+        self._basic_routes = serve_launch(commands, self._pass_to_api)
         """Serves case 3 above, and passes any other request on to FastAPI."""
         self._agents = agents_endpoint(cluster, self.admission)
 
@@ -99,7 +99,7 @@ class Gateway:
         elif launch := choose_launch(scope, list(self.launch_gateways)):
             await self.launch_gateways[launch].route(scope, receive, send)
         else:
-            await self._launch_routes(scope, receive, send)
+            await self._basic_routes(scope, receive, send)
 
     async def _pass_to_api(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.api_requested.set()

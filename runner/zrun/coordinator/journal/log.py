@@ -95,7 +95,7 @@ class Journal:
         self._committing_since: float | None = None
         self.last_event_number = 0
         self.last_event_at = 0.0
-        self._next_n = 1
+        self._next_event_number = 1
 
     @property
     def shared(self) -> bool:
@@ -150,7 +150,7 @@ class Journal:
                     self.last_event_at = entry.at
                     yield entry
             self.last_event_number = last_number
-            self._next_n = last_number + 1
+            self._next_event_number = last_number + 1
             # The newest event may be covered by a saved state, and so not be yielded. Use its time unless damaged.
             self.last_event_at = newest_at if isinstance(newest_at, float) else self.last_event_at
         except errors as error:
@@ -166,8 +166,8 @@ class Journal:
         Raises UnicodeEncodeError or OverflowError, without side effects, if the event cannot be encoded.
         """
         packed = _encoder.encode(event)
-        entry = Entry(self._next_n, job, at, current_timestamp(), event)
-        self._next_n += 1
+        entry = Entry(self._next_event_number, job, at, current_timestamp(), event)
+        self._next_event_number += 1
         self.last_event_number = entry.n
         self.last_event_at = at
         self._waiting.put({"n": entry.n, "job": job, "at": at, "wall": entry.wall_timestamp, "event": packed})

@@ -198,11 +198,13 @@ class EventSummary:
 
     def forget_before(self, attempt: int) -> None:
         """Drop details from before the previous attempt; agents no longer report them."""
-        self.failures = {key: failures for key, failures in self.failures.items() if key[1] >= attempt - 1}
-        self.risks = {number: risks for number, risks in self.risks.items() if number >= attempt - 1}
-        self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= attempt - 1}
-        self.findings = {number: keys for number, keys in self.findings.items() if number >= attempt - 1}
+        previous = attempt - 1
+        # The attempt comes second in the keys of `failures`, and first in the other tuples.
+        self.failures = {key: failures for key, failures in self.failures.items() if key[1] >= previous}
+        self.risks = {number: risks for number, risks in self.risks.items() if number >= previous}
+        self.bad_losses = {number: loss for number, loss in self.bad_losses.items() if number >= previous}
+        self.findings = {number: keys for number, keys in self.findings.items() if number >= previous}
         self.ended = {number: nodes for number, nodes in self.ended.items() if number >= attempt}
-        self.saved = {key for key in self.saved if key[0] >= attempt - 1}
-        self.save_failed = {key for key in self.save_failed if key[0] >= attempt - 1}
-        self.pruned = {key for key in self.pruned if key[0] >= attempt - 1}
+        self.saved = {key for key in self.saved if key[0] >= previous}
+        self.save_failed = {key for key in self.save_failed if key[0] >= previous}
+        self.pruned = {key for key in self.pruned if key[0] >= previous}

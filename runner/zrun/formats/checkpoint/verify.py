@@ -126,11 +126,11 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
     return VerifyResult(folder, manifest, manifest.bytes, problems)
 
 
-def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -> FileIndex | None:
+def _read_index(open_folder: OpenFolder, problems: dict[str, str], shard: ShardFile) -> FileIndex | None:
     """Return a file's index, or add to `problems` why it cannot be read."""
     # Close the previous file, since there may be more than a process can keep open.
-    place.close_files()
-    file, problem = _open_file(place, shard)
+    open_folder.close_files()
+    file, problem = _open_file(open_folder, shard)
     try:
         if file is not None and not problem:
             return shard.read_index(file)
@@ -145,10 +145,10 @@ def _read_index(place: OpenFolder, problems: dict[str, str], shard: ShardFile) -
 
 
 def _start_file(
-    pool: ThreadPoolExecutor, place: OpenFolder, shard: ShardFile, chunks: list[_NamedChunk], advance: Advance
+    pool: ThreadPoolExecutor, open_folder: OpenFolder, shard: ShardFile, chunks: list[_NamedChunk], advance: Advance
 ) -> Callable[[], list[str]]:
     """Start verifying a file, and return a function that waits for its problems."""
-    handle, problem = _open_file(place, shard)
+    handle, problem = _open_file(open_folder, shard)
     if handle is None or problem:
         return lambda: [problem]
     futures = [pool.submit(_verify_chunks, handle, shard, batch, advance) for batch in _batch_chunks(chunks)]
@@ -194,12 +194,12 @@ def _chunks_of(manifest: Manifest) -> dict[str, list[_NamedChunk]]:
     return chunks
 
 
-def _open_file(place: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, str]:
+def _open_file(open_folder: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, str]:
     """Open a file and check its size. Return (file, problem)."""
     if Path(shard.path).name != shard.path:
         return None, f"the manifest names a file outside its folder: {shard.path!r}"
     try:
-        file = place.open(shard.path)
+        file = open_folder.open(shard.path)
     except FileNotFoundError:
         return None, f"{shard.path} is missing"
     except StoreError:

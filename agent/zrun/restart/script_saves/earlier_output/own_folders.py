@@ -66,7 +66,9 @@ class OwnFolders:
 
     def named_by(self, text: str) -> frozenset[Path]:
         """Return the job's own folders that an error's `text` names."""
-        return _outermost(folder for folder in self._mentioned_in(text) if self._is_own(folder, checks_folders=False))
+        return _outermost(
+            folder for folder in self._mentioned_in(text) if self._is_own(folder, rejects_unknown_folders=False)
+        )
 
     def likely_output_folders(self, arguments: Sequence[str]) -> frozenset[Path]:
         """Return the job's own folders that look like its output, given the script's `arguments`."""
@@ -74,7 +76,7 @@ class OwnFolders:
         # If the arguments name `outputs/a`, that folder is the candidate, and not all of `outputs`.
         their_parents = {parent for folder in named_folders for parent in folder.parents}
         own_folders = _outermost(
-            folder for folder in self._renamable - their_parents if self._is_own(folder, checks_folders=True)
+            folder for folder in self._renamable - their_parents if self._is_own(folder, rejects_unknown_folders=True)
         )
         return frozenset(folder for folder in own_folders if self._looks_like_output(folder, named_folders))
 
@@ -95,7 +97,7 @@ class OwnFolders:
         with_spaces = {folder for folder in self._renamable if " " in folder.name and os.path.relpath(folder) in text}
         return with_spaces | {folder for folder in self._renamable if str(folder) in words}
 
-    def _is_own(self, folder: Path, *, checks_folders: bool) -> bool:
+    def _is_own(self, folder: Path, *, rejects_unknown_folders: bool) -> bool:
         """Return whether the folder holds nothing of others, and is still the one that the job has saved to.
 
         If all that the job has saved there is gone, someone has put another folder in its place.
@@ -103,9 +105,9 @@ class OwnFolders:
         saved = [path for path in self._saved if path.is_relative_to(folder)]
         if saved and not any(map(Path.exists, saved)):
             return False
-        return not self._has_foreign(folder, checks_folders=checks_folders)
+        return not self._has_foreign(folder, rejects_unknown_folders=rejects_unknown_folders)
 
-    def _has_foreign(self, path: Path, *, checks_folders: bool) -> bool:
+    def _has_foreign(self, path: Path, *, rejects_unknown_folders: bool) -> bool:
         """Return whether `path` is or holds a checkpoint that the ledger lacks, or optionally such a folder."""
         # The ledger does not list the contents of these, but they come from this job's framework, zrun or Python.
         if path in self._framework_saves or path.name.startswith((".zrun-", "__pycache__")):
@@ -113,8 +115,10 @@ class OwnFolders:
         if not is_folder(path):
             # Only a checkpoint counts. Any other unknown file, such as a log, is renamed along with the folder.
             return path not in self._known and file_types.kind_of_name(path) is Kind.STATE
-        is_foreign = checks_folders and path not in self._known
-        return is_foreign or any(self._has_foreign(part, checks_folders=checks_folders) for part in path.iterdir())
+        is_foreign = rejects_unknown_folders and path not in self._known
+        return is_foreign or any(
+            self._has_foreign(part, rejects_unknown_folders=rejects_unknown_folders) for part in path.iterdir()
+        )
 
 
 def _paths(entries: Iterable[Entry], *events: str, key: str = "path") -> set[Path]:

@@ -38,8 +38,8 @@ _LABELS_AND_COLORS: Final = {
     Severity.WARNING: ("warning", "yellow"),
     Severity.PROBLEM: ("PROBLEM", "red"),
 }
-_TIMEOUT_S: Final = 180.0
-_CHECK_TIMEOUT_S: Final = 400.0
+_PROBE_TIMEOUT_S: Final = 180.0
+_ALL_REDUCE_TIMEOUT_S: Final = 400.0
 _NAME_VARIABLES: Final = ("USER", "LOGNAME", "SUDO_USER", "JUPYTERHUB_USER", "HOSTNAME", "SLURMD_NODENAME")
 
 
@@ -128,7 +128,7 @@ def doctor(
         for node in silent_nodes
     ]
     if all_reduce:
-        with connect(address, timeout_s=_CHECK_TIMEOUT_S) as client:
+        with connect(address, timeout_s=_ALL_REDUCE_TIMEOUT_S) as client:
             checks += judge_node_check(
                 client.call("POST", "/api/nodes/check", body={"python": python, "workdir": workdir})
             )
@@ -241,7 +241,7 @@ def _probe_nodes(address: str, python: str, workdir: str, folder: str) -> tuple[
         raise UsageError(
             "--nodes requires a coordinator", "pass --coordinator URL, or omit --nodes to check this machine"
         )
-    with connect(address, timeout_s=_TIMEOUT_S) as client:
+    with connect(address, timeout_s=_PROBE_TIMEOUT_S) as client:
         body = {"python": python, "workdir": workdir, "folder": folder}
         answer = client.call("POST", "/api/nodes/examine", body=body)
     if not answer["nodes"] and not answer["silent"]:

@@ -35,6 +35,7 @@ from zrun.decisions.views.schema import JobSummary
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
+_DEFAULT_ROWS: Final = 30
 _BEFORE_OPTION: Final = re.compile(
     r" (?=--?[a-zA-Z]|[\w.]+=)"  # a space before an option or a `key=value` word
     r"(?=(?:[^']*'[^']*')*[^']*$)"  # that is outside quotes, because an even number of them follows
@@ -85,7 +86,7 @@ def ls(
         row if as_json else _as_shown(row) for row in all_rows if wanted_labels.items() <= row["labels"].items()
     )
     chosen = (row for row in labelled if not wanted_states or wanted_states & {row["state"], row["condition"]})
-    rows = list(islice(chosen, None if everything else 30))
+    rows = list(islice(chosen, None if everything else _DEFAULT_ROWS))
     add_disk_use(rows, "dir")  # measures each row's "dir", and adds "disk_bytes" and "disk_exact"
 
     if as_json:
@@ -112,10 +113,10 @@ def _parse_states(text: str) -> set[str]:
     return wanted
 
 
-def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
+def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
     for entry in registry.list_runs():
         # While a command's job has a launch running below it, only the launch is listed.
-        if entry.started >= oldest and not running_launch(RunFolder(entry.folder)):
+        if entry.started >= earliest_start and not running_launch(RunFolder(entry.folder)):
             try:
                 status = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
             except ZrunError as error:
@@ -123,12 +124,12 @@ def _list_local(oldest: float) -> Iterator[dict[str, Any]]:
             yield _row(entry.job, entry.name, status, str(entry.dir), entry.started)
 
 
-def _list_remote(address: str, oldest: float) -> Iterator[dict[str, Any]]:
+def _list_remote(address: str, earliest_start: float) -> Iterator[dict[str, Any]]:
     with connect(address) as client:
         jobs = [decode(_ListedJob, job) for job in client.jobs()]
     for job in jobs:
         started = datetime.fromisoformat(job["submitted"]).timestamp() if job["submitted"] else None
-        if (started or 0.0) >= oldest:
+        if (started or 0.0) >= earliest_start:
             status = decode_status({**job, "live": job["state"] not in FINAL})  # its coordinator just responded
             row = _row(job["job"], job["name"], status, job["run_dir"], started)
             yield row | {"command": job["command"] or row["command"], "labels": job["labels"] or row["labels"]}
