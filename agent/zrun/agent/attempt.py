@@ -102,7 +102,7 @@ class Attempt:
         self.group_heartbeats: dict[int, HeartbeatMonitor] = {}
         """The monitor of each process group that the script has started, by the group's number."""
         self.reported_group = 0
-        """The number of the group that takes the script's place in the reports, or 0."""
+        """The number of the group whose ranks are reported in place of the script that has spawned them, or 0."""
         self._logged_ranks = list(ranks)
         self._event_readers: dict[int, RankEventReader] = {}
         self._follow_files(ranks)
@@ -230,7 +230,7 @@ class Attempt:
             DumpTarget(
                 worker,
                 self.paths.spool_dir / f"rank-{worker.rank}.stacks",
-                self.reported_heartbeats.recent_collectives(worker.rank),  # its recent collectives
+                self.reported_heartbeats.recent_collectives(worker.rank),
                 worker.last_lines or self.logs.last_lines(worker.rank),
             )
             for worker in workers
@@ -259,13 +259,13 @@ class Attempt:
             )
 
         self._storage.thread.post(partial(flight_recorder.copy_torch_dumps, self.paths.torchrun_dir, into))
-        # The monitor uses each rank's `own` stack, without those of its loader's workers, to tell whether it works.
+        # A stack may show that a rank is at work, as in a save. `own` leaves out the stacks of its loader's workers.
         self.reported_heartbeats.stack_activity.record(stacks.own, self.reported_heartbeats.read(), time.monotonic())
         return stacks
 
 
 def _output_dirs(paths: AttemptPaths, spec: JobSpec) -> list[Path]:
-    """Return the directories that ranks write to by default."""
+    """Return the directories that ranks write to by default. A checkpoint URL is left out, as it is on no disk."""
     run = paths.folder.root
     checkpoints = parse_location(spec.checkpoint.dir, run)
     return [*([checkpoints] if isinstance(checkpoints, Path) else []), run, Path(spec.workdir), SHM]

@@ -1,8 +1,8 @@
 """Exports a checkpoint for `from_pretrained`, `load_state_dict` or `torch.distributed.checkpoint.load`.
 
 A checkpoint consists of *components*, such as `model`, `optimizer` or `model:critic`. `StateDicts` rebuilds the state
-dict of each. A pipelined model is saved as one component per stage, so `StateDicts.stages` maps each whole model's name
-to its components, which `StateDicts.models` lists. The tensors are read only as they are written, by `materialize`.
+dict of each. A pipelined model is saved as one component per stage. `StateDicts.models` lists those components, and
+`StateDicts.stages` groups them under the whole model's name. Each tensor is read only when it is about to be written.
 """
 
 import re
@@ -63,6 +63,7 @@ def export_checkpoint(
             # These warnings name the frozen tensors whose data could not be found.
             saved.warnings += saved.frozen_warnings
             left_out = [name for name in components if name not in states]
+            # A single component in torch's format stays a single file, without a step.pt beside it.
             if kind == "dcp" or len(components) > 1:
                 states["step"] = manifest.step
             tensor_count = _export_states(states, target, kind)
@@ -108,6 +109,7 @@ def _select(saved: StateDicts, component: str | None, *, only_model: bool) -> li
     """Return the names of the components to export. Raises UsageError if there are none."""
     components = [*saved.stages, *saved.optimizers, *saved.other_components]
     if component is not None:
+        # The user may also name a single stage of a pipelined model.
         chosen = [component] if component in components + saved.models else []
     else:
         chosen = [name for name in components if not only_model or name.partition(":")[0] == "model"]

@@ -40,8 +40,10 @@ class ScriptLogs:
         buffer = file.buffer if is_text else file
         if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (is_text or "a" in buffer.mode):
             return
+        # Pipes and terminals are left out, since flushing one may block until someone reads it.
         if stat.S_ISREG(os.fstat(buffer.fileno()).st_mode):
-            if is_text:  # the binary buffer is thread-safe and the text layer is not, so the latter must hold nothing
+            if is_text:
+                # Only the binary buffer may be flushed from another thread, so all text must go straight to it.
                 file.reconfigure(write_through=True)
             self._buffers[buffer.fileno()] = weakref.ref(buffer)
             hooks.report(FileEvent(Operation.LOG_OPENED, str(buffer.name), buffer=buffer))
@@ -51,7 +53,7 @@ class ScriptLogs:
         return [buffer for buffer in alive if buffer is not None and not buffer.closed]
 
     def poll(self, at_boundary: bool) -> None:
-        """Flush the files. Only the training thread, `at_boundary` of a step or phase, waits for the lock."""
+        """Flush the files. The training thread (`at_boundary`) waits for the lock, and the watcher skips its turn."""
         if not self._buffers or not self.lock.acquire(blocking=at_boundary):
             return
         try:
@@ -70,7 +72,6 @@ class _Open:
 
     def __init__(self, rank: RankContext, logs: ScriptLogs, original: Callable[..., Any]) -> None:
         self._open = original
-        # `dynamo.hide_from_compiler` and `dynamo.never_compile_frame` keep torch.compile from tracing zrun's code.
         self._opened = dynamo.hide_from_compiler(Guard("flushing of log files", rank.warn).wrap(logs.track_opened_file))
         functools.update_wrapper(self, self._open)
         self.__module__ = "builtins"

@@ -1,7 +1,7 @@
 """A handle on one job, for Python programs and the commands.
 
 Most methods talk to the job's coordinator, which `Target` (lookup.py) locates. A job in Slurm's queue has none.
-Whenever Slurm holds a job and speaks for it in place of a coordinator, the raw status has the key `slurm_job`.
+If the status comes from Slurm and not from a coordinator, its raw form has the key `slurm_job`.
 """
 
 import time
@@ -119,7 +119,8 @@ class Job:
             client.send_command(self.id, "stop", {"now": now})
         if folder is not None:
             with suppress(OSError):  # a full disk must not fail a stop that the coordinator has accepted
-                slurm_queue.prevent_requeue(folder)  # it may be saving for its time limit already
+                # The job may already be saving for Slurm's time limit, after which it would be requeued.
+                slurm_queue.prevent_requeue(folder)
         return True
 
     def save(self, timeout: float | None = None) -> int:

@@ -82,7 +82,10 @@ class Commands:
         return event_number
 
     async def _supply_secrets(self, job: JobRecord, secrets: Mapping[str, str]) -> int:
-        """Forward secrets that were lost in a coordinator restart to a live job's agents."""
+        """Forward secrets that were lost in a coordinator restart to a live job's agents.
+
+        This makes no event, so it returns the number of the last committed one.
+        """
         job.take_secrets(_validate_secrets(secrets, job.spec))
         for node, link in list(self.cluster.agent_links.items()):
             # The next order is then preceded by the job's configuration again, which carries the secrets.
@@ -109,17 +112,17 @@ class Commands:
         _require_secrets(spec, secrets)
 
         folder = _checked_folder(run_dir)
-        job = str(folder.job)
-        if job in self.cluster.jobs:
-            raise ConflictError(f"{job} was already submitted", f"zrun status {job}")
+        job_id = str(folder.job)
+        if job_id in self.cluster.jobs:
+            raise ConflictError(f"{job_id} was already submitted", f"zrun status {job_id}")
 
         await asyncio.to_thread(_write_folder, folder, spec)
         # The environment must be registered before the event, which creates the job's record from it.
-        self.cluster.environments.register(job, hide_variables(env, select_secrets(spec, secrets)), secrets)
-        await asyncio.to_thread(self.cluster.environments.save_env, job, folder.root)
-        event_number = submit_job(self.cluster, Submitted(job, spec_to_dict(spec), str(folder.root), fresh))
+        self.cluster.environments.register(job_id, hide_variables(env, select_secrets(spec, secrets)), secrets)
+        await asyncio.to_thread(self.cluster.environments.save_env, job_id, folder.root)
+        event_number = submit_job(self.cluster, Submitted(job_id, spec_to_dict(spec), str(folder.root), fresh))
         await self.cluster.until_committed(event_number)
-        return self.cluster.jobs[job]
+        return self.cluster.jobs[job_id]
 
 
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:

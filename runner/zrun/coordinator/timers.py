@@ -1,4 +1,4 @@
-"""Periodic checks: machine timers, silent nodes, hang detection, max_duration and order retransmission.
+"""Periodic checks: the timers of the jobs' state machines, silent nodes, hangs, max_duration and unconfirmed orders.
 
 One round of them is a *sweep*. It runs four times a second on the cluster's thread.
 """
@@ -69,7 +69,7 @@ class Sweep:
         self._correct_clock_jump()
 
         quiet_nodes = self._quiet_nodes.find(silence_now, since_sweep_s=self._swept_at - previous_sweep)
-        # Leases come first, because a timer may declare a node lost.
+        # Review the nodes' leases first, because a timer may declare a node lost.
         self._quiet_nodes.review({node_entry.node for node_entry in quiet_nodes})
         self.fire_timers()
         # Process the heartbeats that have arrived meanwhile.
@@ -87,7 +87,6 @@ class Sweep:
     def _send_due_messages(self) -> None:
         """Repeat the orders that agents have not confirmed, and send the acknowledgements that renew their leases."""
         cluster = self.cluster
-        # The `order_book` keeps track of the orders that each node is to get.
         for node in cluster.order_book.nodes_due_for_resend(cluster.clock.now()):
             cluster.send_order(node)
         for node in cluster.order_book.nodes_with_overdue_ack(cluster.clock.now()):
@@ -121,7 +120,7 @@ class Sweep:
             cluster.emit(name, failed)
 
     def fire_timers(self) -> None:
-        """Emit TimerFired for every machine whose deadline has passed."""
+        """Emit TimerFired for every job whose state machine has passed a deadline."""
         cluster = self.cluster
         for job in list(cluster.unfinished_jobs.values()):
             for _ in range(TIMER_ROUNDS):
@@ -135,7 +134,6 @@ class Sweep:
             self._allocated_at = silence_now
             for job in self._workloads.abandoned_jobs(silence_now):
                 self.cluster.emit(job, Command("preempt", who="the coordinator, because all the job's pods are gone"))
-            # Mark the allocation as outdated, so that `schedule` computes it again.
             self.cluster.scheduler.mark_outdated()
         self.cluster.schedule()
 
@@ -147,7 +145,6 @@ class Sweep:
         if abs(jump_s) >= CLOCK_JUMP_S:
             self._booted_at = booted
             for job in self.cluster.unfinished_jobs.values():
-                # `max_duration_start` is the wall-clock time from which max_duration counts.
                 job.max_duration_start += jump_s
                 job.events_since_save = EVENTS_PER_SAVE  # force a save so that the correction survives a restart
             self.cluster.log.warning("system clock changed", why=f"it jumped by {jump_s:+.0f} s")
@@ -160,8 +157,8 @@ class Sweep:
     def _check_stepless_start(self, job: JobRecord) -> None:
         """Mark a script without steps as started once it has run long enough; no report would trigger that."""
         current = job.state.latest_attempt
-        since = job.event_summary.running_since.get(current.number) if current else None
-        if current is None or since is None or self.cluster.clock.now() - since < ALIVE_S:
+        running_since = job.event_summary.running_since.get(current.number) if current else None
+        if current is None or running_since is None or self.cluster.clock.now() - running_since < ALIVE_S:
             return
 
         node_entry = self.cluster.node_table.nodes.get(current.nodes[0])

@@ -46,7 +46,10 @@ def refuse_isolated_pod(runs_dir: Path, first_node: str) -> None:
 
 
 def _is_address_or_localhost(host: str) -> bool:
-    """Whether the host is given other than by a pod's name, so that all nodes may be commands in one container."""
+    """Whether the host is an IP address or localhost.
+
+    An operator gives a pod's name. With an address, the nodes may be commands in one container, which share its files.
+    """
     try:
         ip_address(host)
     except ValueError:
@@ -55,7 +58,7 @@ def _is_address_or_localhost(host: str) -> bool:
 
 
 def report_locked_out(client: "Client", name: str, node: str) -> None:
-    """Tell the first node, through a `client` without a token, that this one gives up."""
+    """Tell the first node, through a `client` without a token, that `node` gives up joining the job `name`."""
     with suppress(ZrunError):  # the request is always refused
         client.call("GET", f"{LOCKED_OUT_PATH}/{quote(name, safe='')}/{quote(node, safe='')}")
 
@@ -85,7 +88,7 @@ class JoinWatch:
             refused = set(client.call("GET", LOCKED_OUT_PATH, params={"name": self.spec.name})["nodes"])
             joined = {node["node"] for node in client.call("GET", "/api/nodes")["nodes"]} if refused else set()
         except ZrunError:
-            return ""
+            return ""  # the coordinator has not answered, and the next call asks again
 
         # A node that was refused may have been started again with a token.
         refused -= joined

@@ -19,7 +19,7 @@ ROUNDS: Final = {"all_gather": 1, "reduce_scatter": 1, "all_reduce": 2, "broadca
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """A group with `ranks_per_node` ranks on each of `nodes` nodes. `groups_per_node` such groups share a node's adapters.
+    """A group with `ranks_per_node` ranks on each of `nodes` nodes. `groups_per_node` groups share a node's network.
 
     With 8 ranks per node, a group of 4 is `Ring(4, 1, 2)`, and a group of 16 is `Ring(8, 2, 1)`.
     """
@@ -67,8 +67,8 @@ class Cost:
 
 def group_ring(size: int, layout: Layout) -> Ring:
     """Return the ring of `size` consecutive ranks, which spans part of a node or whole nodes."""
-    local = min(size, layout.per_node)
-    return Ring(local, max(1, size // layout.per_node), layout.per_node // local)
+    ranks_per_node = min(size, layout.per_node)
+    return Ring(ranks_per_node, max(1, size // layout.per_node), layout.per_node // ranks_per_node)
 
 
 def replica_ring(group: int, layout: Layout) -> Ring:
@@ -77,17 +77,17 @@ def replica_ring(group: int, layout: Layout) -> Ring:
     With 2 nodes of 8 ranks and groups of 4, these are ranks 0, 4, 8 and 12, which make `Ring(2, 2, 4)`.
     """
     replicas = layout.world_size // group
-    local = min(max(1, layout.per_node // group), replicas)
-    return Ring(local, replicas // local, layout.per_node // local)
+    ranks_per_node = min(max(1, layout.per_node // group), replicas)
+    return Ring(ranks_per_node, replicas // ranks_per_node, layout.per_node // ranks_per_node)
 
 
 def list_collectives(
     choice: Choice, model: Model, recipe: Recipe, layout: Layout, accumulate: int, sync: str
 ) -> list[Collective]:
-    """List one optimizer step's collectives. Sharded gradients are reduced in every backward unless `sync` is last.
+    """List one optimizer step's collectives.
 
-    `choice` is a sharding strategy with its group size. The strategy's flags `shards_optimizer`, `shards_gradients` and `shards_parameters`
-    say which state it shards. `recipe` gives the bytes per element, and `accumulate` the backward passes per step.
+    `choice` is a sharding strategy with its group size, and `recipe` gives the bytes per element. A step has
+    `accumulate` backward passes. `sync` says after which of them sharded gradients are reduced: "every" or "last".
     """
     parameter_bytes = model.params * recipe.gather_bytes
     gradient_bytes = model.trainable_params * recipe.reduce_bytes
@@ -128,7 +128,7 @@ def _sharded(
         Collective("all_gather", "parameters, forward", accumulate * parameter_bytes, accumulate * units, ring)
     ]
     if strategy.gathers_by_unit:
-        # hpZ gathers from a secondary copy of the parameters, which is sharded within the node.
+        # ZeRO++ (hpZ) gathers from a secondary copy of the parameters, which is sharded within the node.
         backward_ring = group_ring(choice.secondary_copy_ranks, layout) if choice.secondary_copy_ranks else ring
         # Backward gathers only the units again, because the root stays gathered from its forward on.
         unit_share = 1 - model.root_unit.params / model.params if model.wrap_units else 1.0
@@ -155,8 +155,8 @@ def _sharded(
 def estimate_cost(collective: Collective, links: Links, routing: str) -> Cost:
     """Estimate the traffic and time of a collective.
 
-    In a flat ring, 1 / `ranks_per_node` of the traffic leaves the node. Hierarchical routing communicates between nodes and then
-    within each.
+    In a flat ring, 1 / `ranks_per_node` of the traffic leaves the node. Hierarchical routing communicates between
+    nodes and then within each, so it differs only with several nodes of several ranks each.
     """
     if routing == "hierarchical" and collective.ring.ranks_per_node > 1 and collective.ring.nodes > 1:
         return _hierarchical_cost(collective, links)

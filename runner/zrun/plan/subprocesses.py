@@ -25,7 +25,7 @@ def run(
     """Run `command` with an output path appended, and return the JSON that it writes there.
 
     Raises UsageError, with the end of the program's output, if it fails or writes no result. Raises ZrunError if it
-    does not finish in `within_s` seconds. Both errors use `what` and `hint`.
+    does not finish in `within_s` seconds. In both errors, `what` names the program, and `hint` is the advice.
     """
     with tempfile.TemporaryDirectory(prefix="zrun-plan-") as folder:
         result_file = Path(folder, "out.json")
@@ -61,7 +61,7 @@ def _output_tail(output: str) -> list[str]:
     """Return the last lines of a program's output, excluding torchrun's lengthy failure report."""
     lines = output.rstrip().splitlines()
     report_start = next((index for index, line in enumerate(lines) if _TORCHRUN.match(line)), 0)
-    if report_start:
+    if report_start:  # 0 if there is no report, or nothing before it to show instead
         lines = lines[:report_start]
     return lines[-_SHOWN_LINES:]
 

@@ -7,9 +7,9 @@ A `Block` is a YAML mapping that fills one struct of spec/job.py. Each `Field` i
 description. A fourth argument lists the struct's attributes if they are not named after the field: `nodes: 2:4` sets
 `nodes_min` and `nodes_max`. Three functions modify a type:
 
-    unset(TEXT)              the value is None if the job leaves the field out
-    or_word(STEPS, "off")    the word is accepted too, and stands for None or for a third argument
-    explicit(type, default)  the value is a pair, whose second item says whether the job has set the field
+    omitted_if_none(TEXT)               the value is None if the job leaves the field out
+    or_word(STEPS, "off")               the word is accepted too, and stands for None or for a third argument
+    with_explicit_flag(type, default)   the value is a pair, whose second item says whether the job has set the field
 """
 
 from typing import Any, Final
@@ -476,7 +476,7 @@ _DEVICES: Final = ("auto", "gpu", "cpu")
 _PROCESSES: Final = ScalarKind(
     expects=_COUNT.expects,
     parse=lambda text: find_word(text, _DEVICES) or _COUNT.parse(text),
-    json_schema={"anyOf": [_COUNT.json_schema, choice(*_DEVICES).json_schema]},  # its JSON schema
+    json_schema={"anyOf": [_COUNT.json_schema, choice(*_DEVICES).json_schema]},
     write=lambda value: value,
 )
 

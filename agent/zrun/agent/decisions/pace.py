@@ -13,7 +13,7 @@ from zrun.wire.report import Doing
 
 POLL_S: Final = 0.05
 STEADY_POLL_S: Final = 0.25
-"""It must stay below the gap that the agent's clocks take for a stall of its own."""
+"""It must stay short, because the agent takes a long gap between two polls to mean that it was stalled itself."""
 _ENDING: Final = Flag.FINISHED | Flag.ERROR_REPORT | Flag.TERM_SEEN
 _LEASE_SHARE: Final = 0.25
 """A lease is ample while less than this share of it has passed."""
@@ -24,14 +24,14 @@ def is_steady(state: NodeState) -> bool:
     record = state.record
     if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting_incident or record.saving:
         return False
-    # `common_step_answer` is set while the nodes negotiate a step at which to stop or save.
+    # `order.common` is set while the nodes negotiate a step at which to stop or save.
     if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):
         return False
     return bool(record.workers) and all(_is_training(worker, state.now) for worker in record.ranks.values())
 
 
 def _is_training(worker: WorkerRecord, now: float) -> bool:
-    """Whether the rank is healthy, has no exception in flight (`in_flight_error`), and is not late with its next step."""
+    """Whether the rank is alive, is neither raising nor ending, and is not late with its next step."""
     heartbeat = worker.heartbeat
     if heartbeat is None or not worker.alive or worker.in_flight_error is not None or heartbeat.flags & _ENDING:
         return False
@@ -39,7 +39,7 @@ def _is_training(worker: WorkerRecord, now: float) -> bool:
 
 
 def has_ample_lease(quiet_s: float, lease_s: float) -> bool:
-    """Return whether the node need not watch closely for other evidence that renews its lease.
+    """Return whether so much of the lease is left that the node need not watch for collectives, which also renew it.
 
     `quiet_s` is the time since its last contact with the coordinator.
     """

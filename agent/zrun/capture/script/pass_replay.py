@@ -26,7 +26,10 @@ One would not be enough, because a prefetcher loads a batch one read early.
 
 
 class _NoOtherLoaders(OtherLoaders):
-    """Keeps a reader from saving the workers of other loaders, which are saved once for all passes."""
+    """Keeps a reader from saving the workers' states of the script's other loaders, such as one for validation.
+
+    Those are saved once for the whole script, and not with each pass.
+    """
 
     def state_dict(self, training: Collection[Any]) -> dict[str, Any]:  # noqa: ARG002 - an override
         return {"named": {}, "unknown": []}
@@ -64,6 +67,7 @@ def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tu
     # If a stream's order has changed, the reader may give up and continue from where it is, which makes the epoch
     # longer. That is not allowed if the loader has promised a length.
     reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
+    # If the reader has had no batch to read again, there is no iterator yet.
     iterator = _begin_again(loader) if replay.iterator is None else replay.iterator
     return iterator, replay.recent
 

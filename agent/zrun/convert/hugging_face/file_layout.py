@@ -40,7 +40,8 @@ def to_file_layout(
     layers = _split_into_layers(state)
     outlines = [revert_weight_conversion(model, layer) for layer in layers]
     whole_outline = revert_weight_conversion(model, state)
-    if sorted(key for outline in outlines for key in outline) != sorted(whole_outline):  # a rule spans layers
+    # If the names differ, a rule combines tensors of several layers. The whole model is then converted in memory.
+    if sorted(key for outline in outlines for key in outline) != sorted(whole_outline):
         layers = [state]
         outlines = [whole_outline]
 

@@ -36,7 +36,7 @@ def add_model(files: Files, folder: PurePath, state: dict[str, torch.Tensor], de
     state = _select_saved_weights(state, model)
     try:
         state = to_file_layout(state, model, description.get("conversions"))
-    except Exception as error:  # from_pretrained also loads the model's own keys
+    except Exception as error:  # export the unconverted keys, which from_pretrained accepts too
         files.warnings.append(f"the keys may differ from those of save_pretrained: {type(error).__name__}: {error}")
     files.add_weights(folder, state)
 
@@ -48,6 +48,7 @@ def _dtype_fields(state: dict[str, torch.Tensor], config: dict[str, Any]) -> dic
     """
     elements_by_dtype: Counter[str] = Counter()
     for tensor in state.values():
+        # Integer buffers and quantized 8-bit weights do not show the dtype in which the model computes.
         if tensor.is_floating_point() and tensor.itemsize > 1:
             elements_by_dtype[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
     if not elements_by_dtype:
@@ -73,6 +74,7 @@ def _select_saved_weights(state: dict[str, torch.Tensor], model: Any) -> dict[st
     """Return `state` without the tensors that loading ties or recomputes. Raises CheckpointError unless it fits."""
     refuse_misfits(find_misfits(state, model.state_dict(keep_vars=True)), type(model).__name__)
 
+    # For example, {"lm_head.weight": "model.embed_tokens.weight"}, of which only the second is saved.
     tied = getattr(model, "all_tied_weights_keys", None) or {}
     unsaved = {key for key, source_key in tied.items() if source_key in state}
     unsaved.update(getattr(model, "_keys_to_ignore_on_save", None) or ())

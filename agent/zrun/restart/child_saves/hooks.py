@@ -1,4 +1,7 @@
-"""Hooks `torch.save` and `torch.load` for a rank's children. Most call neither, so the rest is imported on demand."""
+"""Hooks `torch.save` and `torch.load` in a rank's child processes, such as one that saves in the background.
+
+Most children, like a loader's workers, call neither. So writer.py, which records the calls, is imported on demand.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -43,7 +46,10 @@ def _attach(patches: Patches, rank: "RankContext | None") -> None:
 
 
 def _may_be_child(rank: "RankContext | None") -> bool:
-    """Return False in the rank itself. A fork has a copy of `rank`, and a spawned process has its own or None."""
+    """Return False in the rank itself, whose saves the tracker follows.
+
+    A forked child has a copy of `rank`. A spawned child has its own, or None.
+    """
     return rank is None or rank.is_forked_child or rank.is_spawned_worker
 
 
@@ -61,6 +67,7 @@ def _save(rank: "RankContext | None", original: Callable[..., Any], /, *args: An
         with _guard:
             from zrun.restart.child_saves import writer
 
+            # The call is `torch.save(obj, f)`, with either argument by position or by name.
             arguments = dict(zip(("obj", "f"), args, strict=False)) | kwargs
             writer.report_save(arguments.get("obj"), arguments.get("f"), _guard)
     return original(*args, **kwargs)

@@ -31,7 +31,8 @@ class ChildSaves:
     def on_entry(self, entry: dict[str, object]) -> None:
         """Listen to the ledger, and create both files at the entry "stepped", which marks the attempt's first step.
 
-        Only then has an optimizer shown which tensors are trained.
+        Only then has an optimizer shown which tensors are trained. A rank without shared memory, or without a
+        heartbeat block, creates neither file, so its children's saves are not followed.
         """
         rank = self._tracker.rank
         if entry["event"] != "stepped" or rank.heartbeat is None or not env.get(env.SHM_DIR):

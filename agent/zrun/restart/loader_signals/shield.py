@@ -60,7 +60,7 @@ def shield_worker() -> None:
 
 
 def shield_manager() -> None:
-    """Call in the server of a Manager. A handler that it has from the script stays in charge."""
+    """Call in the server of a Manager. If it has inherited the script's SIGTERM handler, that stays in charge."""
     shield = _Shield()
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         shield.put_up()

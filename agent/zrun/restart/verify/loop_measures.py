@@ -36,7 +36,10 @@ def measure_scaler(optimizer: Any) -> dict[str, Any]:
 
 
 def measure_grad_scaler() -> dict[str, Any]:
-    """Return the state of the only GradScaler in use. Of several, one may be left from an earlier training."""
+    """Return the state of the only GradScaler in use.
+
+    Of several, one may be left from an earlier training. The result is then empty, and the scale is not verified.
+    """
     scalers = used_scalers()
     if len(scalers) != 1:
         return {}
@@ -44,7 +47,7 @@ def measure_grad_scaler() -> dict[str, Any]:
 
 
 def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
-    """Return the magnitudes of a few weights and of their moments.
+    """Return the magnitudes of a few weights and of their moments, such as Adam's `exp_avg`.
 
     Each is named like `0 of 12 (64, 32)`. Another sharding gives other names, so nothing is compared then.
     """
@@ -53,9 +56,11 @@ def measure_state(optimizer: Any) -> dict[Part, dict[str, Any]]:
 
     state = getattr(live_objects.real_optimizer(optimizer), "state", {})
     moments = {}
+    # An engine such as DeepSpeed keeps the moments for its fp32 copies of the weights.
     for name, weight in _choose(live_objects.master_weights(optimizer) or weights).items():
         entry = state.get(weight)
         values = entry.values() if isinstance(entry, dict) else ()
+        # Scalars, such as Adam's `step`, are not moments.
         moments[name] = _magnitude([value for value in values if torch.is_tensor(value) and value.ndim])
     return {Part.WEIGHTS: magnitudes, Part.MOMENTS: moments}
 
@@ -70,6 +75,7 @@ def _choose(tensors: list[Any]) -> dict[str, Any]:
 
 
 def _magnitude(tensors: list[Any]) -> Any:
+    """Sum the absolute values of a sample of each tensor. Those that are not plain floating-point tensors add 0."""
     parts = [part for part in map(readable_part, tensors) if part is not None]
     return sum((digests.sample_of(part).float().abs().sum() for part in parts), 0.0)
 
@@ -93,6 +99,7 @@ def measure_rates_and_weights(optimizer: Any) -> dict[Part, dict[str, Any]]:
         for parameter in parameters[:: len(parameters) // _SAMPLED_PARAMETERS + 1]
         if digests.is_dense(parameter)
     ]
+    # `torch.stack` needs all sums on one device, so parameters on any other are not verified.
     sums = [
         digests.sample_of(parameter).abs().float().sum() for parameter in dense if parameter.device == dense[0].device
     ]

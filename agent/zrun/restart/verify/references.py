@@ -74,7 +74,7 @@ class References:
         self._written.add(save)
 
     def read(self, save: SaveId) -> Reference | None:
-        """Return this rank's reference, or else that of another rank."""
+        """Return this rank's reference, or else another rank's, since a script may save on only one of its ranks."""
         path = self._find(save, self._rank, ".json") or self._find(save, 0, ".json") or self._find(save, "*", ".json")
         if path is None:
             return None
@@ -102,7 +102,7 @@ class References:
         path = self._path(save, ".pt")
         temporary = self._path(save, ".tmp")
         if shutil.disk_usage(path.parent).free < _FREE_SPACE_FACTOR * sum(tensor.nbytes for tensor in tensors.values()):
-            return
+            return  # a resume can then still detect the difference, but cannot repair it
         try:
             torch.save({name: tensor.detach() for name, tensor in tensors.items()}, temporary)
             self._corrections.append(temporary.replace(path))

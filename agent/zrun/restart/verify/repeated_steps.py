@@ -18,8 +18,9 @@ from zrun.watch.rank.context import RankContext
 STEPS: Final = 3
 """Computed values are compared only this soon after a resume, because rounding differences grow with every step."""
 HOST_TOLERANCE: Final = 1e-3
+"""For values that a CPU has computed."""
 DEVICE_TOLERANCE: Final = 2e-2
-"""More than two units in the last place of bfloat16."""
+"""For values that a GPU has computed. It is more than two units in the last place of bfloat16."""
 STATE_TOLERANCE: Final = 1e-5
 """For sums of values that are restored exactly."""
 _LOSS_HINT: Final = (
@@ -98,7 +99,7 @@ class RepeatedSteps:
         return self._conclude(comparison)
 
     def compare_values(self, now: StepRecord) -> list[Result]:
-        """Compare some values of a step, as they arrive."""
+        """Compare single measurements as they arrive, such as a loss. A Session uses this, not `compare_until`."""
         before = self.records.get(now.step)
         return [] if before is None else self._conclude(self._compare(before, now))
 

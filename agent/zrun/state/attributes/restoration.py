@@ -46,7 +46,7 @@ class Restoration:
 
     The framework's callbacks for the start of training and of an epoch, the *start hooks*, may create or reset
     attributes. So `apply` runs after each of them, and `report` after the last. Each path ends up in `restored`, in
-    `left_to_script` if it is rightly left to the script, or in `problems`. The last two give the reason.
+    `left_to_script`, or in `problems`. The last two give the reason, and only problems are reported as risks.
 
     Args:
         finder: Lists the live owners, and the attribute names that their methods mention.
@@ -85,7 +85,10 @@ class Restoration:
         """Turns saved values into live ones. This one is a placeholder, which each `apply` replaces."""
 
     def apply(self, recreated: Collection[str], *, final: bool) -> set[str]:
-        """Restore what can be, and return those paths. `recreated` has those that this process has set by itself."""
+        """Restore what can be, and return those paths. `final` marks the last call.
+
+        `recreated` has the paths that the restarted script has set by itself, such as a writer that a start hook opens.
+        """
         # The objects that this restore has built are listed attribute by attribute, as they were saved.
         survey = AttributeSurvey(self._finder, lambda path, _: path in self.built_paths)
         self._owners = {path: owner.value for path, owner in survey.owners.items()}
@@ -114,6 +117,7 @@ class Restoration:
             return
 
         for path, problem in self.problems.items():
+            # If "callback.ema" is reported, "callback.ema.decay" need not be.
             is_inside_another = any(outer in self.problems for outer in _outer_paths(path))
             if not is_inside_another:
                 hint = _REMOVED_HINT if problem == _ABSENT and sources.was_edited() else HINT
@@ -211,7 +215,7 @@ class Restoration:
         """Return why the attribute keeps the value that the script gives it, if it does."""
         owner_path, _ = split_path(path)
         owner = self._owners.get(owner_path)
-        if self._finder.is_exempt(path, owner):
+        if self._finder.is_exempt(path, owner):  # as by `checkpoint.transient`
             return "it is exempt"
         if owner is None or owner_path in self.built_paths or "omitted" in self._records[path]:
             return None  # the reasons below need a saved value, and an owner that the script has made
@@ -263,7 +267,6 @@ class Restoration:
 
         owner = self._owners[owner_path]
         names = self._finder.names(owner)
-        # `names.mutable_class_attributes` has the attributes that are stored on the class, and not on the instance.
         live = owner if key == SELF else attributes_of(owner).get(key, names.mutable_class_attributes.get(key))
         belongs_to_script = names.script_names and key not in names.framework_only_names
         if sources.was_edited() and belongs_to_script and owner_path not in self.built_paths:

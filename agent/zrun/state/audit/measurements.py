@@ -92,16 +92,16 @@ class StepMeasurements:
                 self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
             self._inputs.step_begun(step)
         elif self._train_state.loader is None and not self._on_device:
-            # Only the model's input is measured here.
-            # A CPU job can resume at any step, and nothing else checks the script's own data pipeline.
+            # Without zrun's Loader, nothing else checks the script's data, and a CPU job can resume at any step. So
+            # the model's input is measured in all other steps too.
             self._inputs.step_begun(step)
 
     def reported(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record the loss that the script has reported for `step`, which may be an earlier one."""
         if step <= self._reported_step or step not in self._measured_steps:
-            return
+            return  # this step or a later one has its loss already, or it was not chosen for measuring
         if isinstance(loss := metrics.get("loss"), float):
-            self._reported_step = step  # only the first of a step's reports is recorded
+            self._reported_step = step
             with self._guard:
                 self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
 

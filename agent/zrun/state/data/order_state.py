@@ -49,10 +49,11 @@ class OrderState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._attributes.load_state_dict(deepcopy(state["attributes"]))
-        # Generators are matched by position. One that now comes from another library cannot take the saved state.
-        for generator, (kind, saved) in zip(self._generators(), state["generators"], strict=False):
-            if type(generator).__module__ == kind:
-                set_state(generator, json.loads(saved) if kind.startswith("numpy.") else saved)
+        # Generators are matched by position. If an edit has replaced one by another library's, it is not restored,
+        # and the order may differ.
+        for generator, (saved_module, saved) in zip(self._generators(), state["generators"], strict=False):
+            if type(generator).__module__ == saved_module:
+                set_state(generator, json.loads(saved) if saved_module.startswith("numpy.") else saved)
         for (wrapper, _), counters in zip(self._wrappers, state.get("counters", ()), strict=False):
             vars(wrapper).update(counters)
         if state["iteration"] is not None:

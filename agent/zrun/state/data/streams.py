@@ -22,7 +22,7 @@ from zrun.state.data.shares import split_global_batch
 from zrun.watch.objects.digests import sampled_digest
 
 Ended = list[list[int]]
-"""[global batches, samples] of each completed epoch."""
+"""[global batches, samples] of each completed epoch, such as [[10, 320]] after the first one above."""
 
 
 class StreamShare(NamedTuple):
@@ -30,8 +30,10 @@ class StreamShare(NamedTuple):
 
     batch_id: BatchId
     skipped: list[BatchId]
+    """The quarantined batches just before this one."""
     micro_batches: list[Any]
     weights: list[float]
+    """The weight of each micro-batch's loss."""
     samples: int
     ended: Ended
     digest: int
@@ -92,6 +94,7 @@ class DistributedStream(IterableDataset[StreamShare]):
 
             stream = stream or _Lookahead(self._dataset, config.seed, epoch, start, previous_is_readable=not skipped)
             samples = stream.take(config.global_batch)
+            # If too few samples are left for a batch, the epoch ends. An epoch without any batch ends the data.
             if not samples or (config.drop_last and len(samples) < config.global_batch):
                 if not batches_in_epoch:
                     _refuse_too_short(len(samples), epoch, config.global_batch)
@@ -101,6 +104,7 @@ class DistributedStream(IterableDataset[StreamShare]):
                 continue
 
             ordinal += 1
+            # The epoch's last batch already lists that epoch as ended.
             if stream.peek_finds_end():
                 ended = [*ended, [batches_in_epoch + 1, start + len(samples)]]
                 stream = None
@@ -115,7 +119,8 @@ class DistributedStream(IterableDataset[StreamShare]):
         with suppress(Exception):  # a sample that cannot be inspected is not compared
             digest = sampled_digest(samples[-1], sampled_digest(samples[0]))
 
-        # Seed collate_fn from the batch id, so that read-ahead does not affect it.
+        # Seed collate_fn from the batch id, so that read-ahead does not affect it. The ordinal is negated to get
+        # another seed than the sample at that position.
         seed_sample(sample_seed(config.seed, batch_id.epoch, -batch_id.ordinal))
         # An empty micro-batch must still join the step's collectives, so it gets one sample with weight 0.
         micro_batches = [config.collate(samples[start:stop] or samples[:1]) for start, stop in share.ranges]
@@ -144,6 +149,7 @@ class _Lookahead:
         self._error: Exception | None = None
         with _hide_worker_info():
             self._samples = iter(dataset.stream(epoch, self._position))
+        # Read the extra sample, and drop it.
         if starts_early and not self.peek_finds_end() and self._error is None:
             self._buffer.clear()
 

@@ -30,17 +30,15 @@ class FrozenWriter:
     """`write_batch` copies shards to the host on the training thread, and a background thread makes one file of them.
 
     So memory use is bounded, no other thread touches the device during training, and no tensor of the script is kept
-    alive. A file gets its final name once it is durable, and only then do its shards count as `paths_by_content_id`. After the
-    first error the writer is `failure_reason` and writes nothing more.
+    alive. A file gets its final name once it is durable, and only then do its shards enter `paths_by_content_id`.
+    The first error sets `failure_reason`, after which nothing more is written.
     """
 
     def __init__(self, folder: Path, rank: int) -> None:
         self._folder = folder
         self._rank = rank
         self.paths_by_content_id: dict[str, Path] = {}
-        """The file of each content id."""
         self.failure_reason = ""
-        """The reason for the failure, or "" while there is none."""
         self._batches = 0
         self._writing = BackgroundTask("zrun-frozen")
         self._rest = BackgroundTask("zrun-frozen-rest")
@@ -50,10 +48,14 @@ class FrozenWriter:
 
     @property
     def is_idle(self) -> bool:
+        """Whether it can take another batch, which it never can after a failure or `cancel`."""
         return not (self._writing.busy or self._rest.busy or self.failure_reason or self._cancelled.is_set())
 
     def write_batch(self, shards: Sequence[tuple[FrozenShard, torch.Tensor]]) -> list[FrozenShard]:
-        """Start writing the smallest of these shards. Return those among them whose tensor has changed."""
+        """Start writing the smallest of these shards, as many as fit in a batch, but at least one.
+
+        Return those of the batch that no longer match their content id. They were not frozen, and are not written.
+        """
         batch: list[tuple[FrozenShard, torch.Tensor]] = []
         room = _BATCH_BYTES if self._batches else _FIRST_BATCH_BYTES
         for shard, tensor in sorted(shards, key=lambda pair: pair[0].bytes):

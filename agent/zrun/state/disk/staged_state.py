@@ -7,7 +7,7 @@ A shard is known in three ways:
     key     its entry in the rank's file, which is the name unless the rank has several shards of that tensor
 
 A frozen shard may be *omitted*. The checkpoint's *catalog* of shards still lists it, but only its checksum, the
-*content id*, is stored.
+*content id*, is stored. A resume finds its data in the store of frozen weights, or in the pretrained model's files.
 """
 
 from collections.abc import Callable, Mapping
@@ -41,10 +41,10 @@ class StagedState:
     uses_live_tensors: bool = False
     """There was no memory for a copy. `shards` are the script's tensors, so training must wait for the save."""
     catalog_shards: list[ShardMetadata] = field(default_factory=list)
-    """The shards as the catalog lists them."""
     omitted_shards: list[tuple[ShardMetadata, str]] = field(default_factory=list)
     """The frozen shards that are listed but not written, each with its name in the manifest and its content id."""
     model_files: list[str] = field(default_factory=list)
+    """The pretrained model's files, in which a resume looks for omitted shards."""
 
 
 def stage_state(
@@ -57,7 +57,8 @@ def stage_state(
 
     `omitted` has the content ids of the shards that are only listed, by index.
     """
-    names = state.replica_comparison.shards_to_write  # by index, for the shards that this rank writes
+    # A shard that several ranks hold is written by only one. These are the names of this rank's, by index.
+    names = state.replica_comparison.shards_to_write
     shards = {index: state.shards[index] for index in sorted(names) if index not in omitted}
     staged = StagedState(shards={}, values=state.values, progress=state.progress, problem=None)
     for index, content_id in omitted.items():
@@ -69,7 +70,7 @@ def stage_state(
     tensors: Mapping[int, torch.Tensor]
     try:
         if copy is not None:
-            buffers.release()
+            buffers.release()  # no second copy is needed, so free its memory
             tensors = copy.tensors
         elif fits:
             tensors = buffers.copy(shards)
@@ -101,5 +102,5 @@ def _add_shards(
     return keys
 
 
-def _digests_by_key(await_digests: Callable[[], Mapping[int, str]], keys: Mapping[int, str]) -> dict[str, str]:
-    return {keys[index]: digest for index, digest in await_digests().items() if index in keys}
+def _digests_by_key(wait_for_digests: Callable[[], Mapping[int, str]], keys: Mapping[int, str]) -> dict[str, str]:
+    return {keys[index]: digest for index, digest in wait_for_digests().items() if index in keys}

@@ -36,7 +36,7 @@ def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: R
     The cursor keeps that iterator for the framework. If it is not to be used, call `cursor.undo_seek()`.
     `saved` comes from the cursor's `state_dict`.
     """
-    # An `obstacle` is the reason why a stream can have no marks.
+    # Tell the stream its epoch before a mark is loaded. An `obstacle` is the reason why a stream can have no marks.
     if not cursor.source.obstacle:
         dispatch.set_epoch(cursor.loader)
     if not cursor.rank_reads:
@@ -62,9 +62,9 @@ def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, res
     After a trial read, `reset` returns the random generators and the datasets' attributes to the epoch's start.
     """
     if not cursor.rank_reads or not saved.get("origin"):
-        return
+        return  # rank 0 reads for this rank, or there is no mark to load
     if saved["layout"] != cursor.layout() or cursor.source.obstacle:
-        return
+        return  # the mark is for other ranks or loader settings, or this stream can take none
     origin = Mark(**saved["origin"])
 
     # Before its first sample, a stream's state may still describe the previous epoch. So the origin may be wrong.
@@ -97,7 +97,7 @@ def _open_and_check(
     except StopIteration:
         return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {cursor.name} ends too early")
     except Exception as error:
-        if is_for_script(error):
+        if is_for_script(error):  # such as an error from the script's signal handler
             raise
         return SeekOutcome(Quality.FAILED, f"the seek in {cursor.name} raised {summarize(error)}")
     finally:

@@ -32,6 +32,7 @@ class _ModuleMarks:
         if heartbeat is None or name is None:
             return
 
+        # Modules beyond the limit get no number, so a report cannot name them.
         if name not in self._numbers and len(self._numbers) < MAX_MODULES:
             self._numbers[name] = len(self._numbers) + 1
             self._rank.note(RankEventKind.SHARDED_MODULE, index=self._numbers[name], name=name or _ROOT)
@@ -58,7 +59,7 @@ def install_fsdp1(patches: Patches, rank: RankContext) -> None:
     guard = Guard(patches.feature.name, rank.warn)
 
     def observer(state: Any, handle: Any, *_: Any, **__: Any) -> Observation:
-        if handle:
+        if handle:  # a module without parameters of its own has none
             yield from marks.mark_call(_name_flat_module(state, handle.flat_param))
 
     patches.observe("_unshard", observer, guard)

@@ -12,6 +12,7 @@ from zrun.watch.rank.context import RankContext
 _WARM_UP_STEPS: Final = 2
 """Until then, the optimizer's state and the gradient buckets are still being allocated."""
 _ENOUGH_STEPS: Final = 5
+"""With fewer steps, the report says nothing about growth."""
 _RECENT: Final = 4
 """The memory at rest is the least of this many readings, because a step may leave its batch and outputs behind."""
 _ALLOCATOR_SETTINGS: Final = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
@@ -32,7 +33,7 @@ class GpuMemoryHistory:
         if self._first_step is None:
             self._first_step = completed
         self._steps = completed - self._first_step
-        self._peak = max(self._peak, memory.peak)  # the script may reset torch's
+        self._peak = max(self._peak, memory.peak)  # the script may call `reset_peak_memory_stats`
         if self._steps >= _WARM_UP_STEPS:
             self._early = self._early or memory
             self._recent.append(memory.allocated)

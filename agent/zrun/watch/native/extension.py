@@ -53,6 +53,7 @@ def build() -> str:
     if problem := trust.why_untrusted(path.parent):
         return problem
 
+    # Build in a temporary folder and then rename, so that no job loads a partly written library.
     build_folder = Path(tempfile.mkdtemp(prefix=".building-", dir=path.parent))
     library = build_folder / path.name
     command = [compiler, "-std=c++17", "-O2", "-fPIC", "-shared", str(_SOURCE), "-o", str(library)]

@@ -38,11 +38,15 @@ class FailedBatch:
     dataset: Any
     collate_fn: Callable[..., Any]
     is_batched: bool
+    """False for a loader with `batch_size=None`, which yields single samples."""
     worker_options: dict[str, Any]
     """The arguments of a DataLoader with one worker. Empty if the rank reads the samples itself."""
 
     def search_bad_sample(self, error: BaseException) -> None:
-        """Read each sample alone, and then in pairs, and mark the error. No sample is named if all of them fail."""
+        """Read each sample alone, and then in pairs, and note the first bad one on the error.
+
+        If all of several samples fail, the cause is more likely a bug than bad data, so none is named.
+        """
         failing = [index for (index,) in self._failing([[index] for index in self.indices], error)]
         failing = failing or self._find_misfit(error)
         if failing and (len(failing) < len(self.indices) or len(self.indices) == 1):
@@ -62,7 +66,7 @@ class FailedBatch:
         return suspects
 
     def _failing(self, requests: list[list[int]], error: BaseException) -> list[list[int]]:
-        """Return the requests that raise like `error`. Any other exception ends the search."""
+        """Read each list of indices as a batch, and return those that raise like `error`. Other errors propagate."""
         # OwnRequests is a list by which the hooks recognize these reads as those of zrun, and ignore them.
         sampler_options: dict[str, Any] = {"batch_sampler": OwnRequests(requests)}
         if not self.is_batched:
@@ -87,6 +91,7 @@ def _postpone_search(workers: DeadWorkers, iterator: Any, record: PassRecord, er
     """Leave a search on the error of a failed read. It runs only if that error ends the script."""
     if worker_deaths.may_be_death(error):
         workers.note_error(error, iterator)
+    # The end of an epoch is no failure, and a stream has no indices by which to read a sample again.
     if isinstance(error, StopIteration) or record.is_stream:
         return
 

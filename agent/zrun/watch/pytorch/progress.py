@@ -46,9 +46,10 @@ def install_state_initialization(patches: Patches, rank: RankContext) -> None:
 def _read(observers: Observers, iterator: Any, record: PassRecord) -> Observation:
     """Mark the rank as waiting for its loader, and count each batch as progress."""
     rank = observers.rank
+    # The position is unknown after a Session has resumed without zrun's Loader, so the script must restore it.
     if rank.data_position_unknown and record.in_training_thread and not record.is_evaluation:
         _warn_if_restarted(rank, iterator)
-    # A Session with zrun's own Loader reports its waits itself.
+    # zrun's own Loader reports its waits itself. A read in another thread, as by a prefetcher, is no wait of the rank.
     if rank.has_loader or not record.in_training_thread:
         return
 

@@ -25,7 +25,7 @@ class TrainingProgress(Protocol):
 
 
 class StepTracer(Protocol):
-    """Records each step of a drill. Implemented in trace.py."""
+    """Records each step for `zrun drill`, which tests a job's recovery from faults. Implemented in trace.py."""
 
     def record_metrics(self, metrics: Mapping[str, Any]) -> None: ...
 
@@ -56,7 +56,10 @@ class DeviceProgress(Protocol):
     last_finished_step: int
 
     def locates_errors(self, step: int) -> bool:
-        """Return whether the host waits for the device in this step, and the device has finished all earlier ones."""
+        """Return whether a GPU error that is raised in this step must have been caused in it.
+
+        That holds if the host waits for the device in this step, and the device has finished all earlier ones.
+        """
 
     def begin_step(self, step: int) -> None: ...
 

@@ -35,6 +35,7 @@ _FIRST_TRANSFER_BYTES: Final = 512
 _UNUSED_TAG: Final = 0
 """Nothing is sent with this tag, so a receive on it always times out. `Tree.close` relies on that."""
 _GREETING_TAG: Final = 1
+"""For the bytes that are exchanged while connecting. Channels use the higher tags."""
 _leaked: Final[set[int]] = set()
 _trees: Final[list["Tree"]] = []
 """The trees so far, one for each default process group. The last is in use."""
@@ -71,7 +72,8 @@ def open_channel(rank: int, world_size: int, *, lasting: bool = False) -> tuple[
     """A new channel, and a number that tells it from the others. All ranks must open theirs in the same order.
 
     The first one connects the tree, and raises RuntimeError on every rank if any of them cannot reach a neighbour.
-    `lasting` channels have a tree of their own, which `disconnect` leaves open.
+    `lasting` channels have a tree of their own, which `disconnect` leaves open. Over one of those, the ranks can still
+    find out whether any of them has disconnected.
     """
     trees = _lasting_trees if lasting else _trees
     if not trees or trees[-1].group is not dist.group.WORLD:
@@ -126,8 +128,8 @@ class Tree:
     def connect(self, world_size: int, prefix: str) -> None:
         """Connect to the parent and then to each child, and wait until all ranks have done so."""
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - no public name
-        parent, trees = neighbours(self.rank, world_size)
-        children = [tree.start for tree in trees]
+        parent, child_subtrees = neighbours(self.rank, world_size)
+        children = [tree.start for tree in child_subtrees]
         peers = children if parent is None else [parent, *children]
 
         try:
@@ -137,6 +139,7 @@ class Tree:
                 self._open_edge(store, prefix, peer, options)
         except RuntimeError as error:
             self.close(str(error))
+            # The peers may be waiting for this rank in `_await_peer`.
             for peer in peers:
                 store.set(f"{prefix}/{self.rank}-{peer}", "failed")
             raise
@@ -167,7 +170,8 @@ class Tree:
         leak_group(self._edges[peer])
         # With TORCH_GLOO_LAZY_INIT, gloo connects only at the first transfer.
         self.transfer(peer, _GREETING_TAG, bytearray(1), send=is_child)
-        if len(opened := _open_sockets() - sockets_before) == 1:  # else another thread has opened one too
+        # If another thread has opened a socket too, ours is unknown. `close` then relies on gloo's timeout alone.
+        if len(opened := _open_sockets() - sockets_before) == 1:
             self._sockets |= opened
 
     def channel(self) -> "_TaggedChannel":

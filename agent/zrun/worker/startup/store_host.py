@@ -32,7 +32,8 @@ def start(listener: int) -> None:
         return
     try:
         os.setsid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a scheduler signals every process
+        # A scheduler such as Slurm signals every process of the job, and the store must outlast the ranks.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         if not os.fork():  # the script must not find a child that it did not start
             _host(listener)
     except BaseException:
@@ -42,10 +43,12 @@ def start(listener: int) -> None:
 
 
 def _host(listener: int) -> None:
+    # Close all inherited files but the standard streams and the socket.
     os.closerange(3, listener)
     os.closerange(listener + 1, os.sysconf("SC_OPEN_MAX"))
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text(STORE_PROCESS_NAME)
+    # If the standby has imported torch already, the native module alone would save nothing.
     if "torch" not in sys.modules and _serves_in_child(listener):
         os._exit(0)
     _serve(listener)
@@ -58,14 +61,14 @@ def _serves_in_child(listener: int) -> bool:
         _load_native_module()
         _serve(listener, lambda: os.write(writing, b"1"))
     os.close(writing)
-    if os.read(reading, 1):
+    if os.read(reading, 1):  # empty if the child has exited without writing
         return True
     os.waitpid(child, 0)
     return False
 
 
 def _load_native_module() -> None:
-    """Load `torch._C` with its distributed part, below empty packages. Raises ImportError and more."""
+    """Load `torch._C` with its distributed part, without running torch's `__init__.py`. It may raise anything."""
     spec = importlib.util.find_spec("torch")
     if spec is None:
         raise ModuleNotFoundError("No module named 'torch'")
@@ -74,7 +77,7 @@ def _load_native_module() -> None:
     importlib.import_module("torch._C")._c10d_init()  # noqa: SLF001 - as torch.distributed does
 
 
-def _serve(listener: int, serving: Callable[[], object] = lambda: None) -> None:
+def _serve(listener: int, on_ready: Callable[[], object] = lambda: None) -> None:
     from torch._C._distributed_c10d import TCPStore
 
     address = env.of_rank("MASTER_ADDR") or "127.0.0.1"
@@ -84,6 +87,6 @@ def _serve(listener: int, serving: Callable[[], object] = lambda: None) -> None:
         _store = create()
     except NotImplementedError:  # before torch 2.8, only the older server takes a bound socket
         _store = create(use_libuv=False)
-    serving()
+    on_ready()
     while True:
         signal.pause()

@@ -95,7 +95,7 @@ class Viewer:
     should_omit_verdict: Callable[[], bool] | None = None
     """Returns whether to omit the verdict, because another run, such as one that replaces this, tells the outcome."""
     host_run_folder: RunFolder | None = None
-    """The job that runs the command above this launch. Its viewer prints to the same terminal."""
+    """The *host* job, such as `zrun bash train.sh`, if this launch runs inside it. Both viewers share the terminal."""
 
     _supervisor: StartedSupervisor | None = None
     _debugger: DebugConsole | None = None
@@ -131,7 +131,7 @@ class Viewer:
                     return self._detach()
                 code = self._follow(signals)
                 if self.owns_job:
-                    signals.protect_exit_code(code)
+                    signals.protect_exit_code(code)  # srun's SIGTERM must not turn it into 143
                 return code
             finally:
                 self._display.progress.clear()
@@ -157,7 +157,7 @@ class Viewer:
     def _announce(self) -> None:
         """Print the first line, with the dashboard's address."""
         parts = [self.heading] if self.heading else []
-        # A guest uses the coordinator of the command above it, which has printed that address already.
+        # A guest is a launch inside a host job. It uses the host's coordinator, whose address was printed already.
         if not isinstance(self._supervisor, GuestSupervisor):
             address = self._poller.client().address
             login_hint = f"{address} (`zrun dashboard {self.target.job}` logs you in)"
@@ -172,7 +172,8 @@ class Viewer:
         self._state_lines.skip_past(past, has_new_coordinator=not self.target.coordinator)
         if self._display.rank_lines is not None:
             closed = [incident for incident in past["incidents"] if not incident["open"]]
-            list(self._display.rank_lines.tail_failed_ranks(closed))  # it yields the lines of each incident only once
+            # Each incident's lines are yielded only once, so discarding them here keeps them from being shown later.
+            list(self._display.rank_lines.tail_failed_ranks(closed))
         self._display.shown_notices.update(map(notice_key, collect_notices(past)))
 
     def _skip_warnings_of_host(self) -> None:
@@ -212,6 +213,7 @@ class Viewer:
             now = time.monotonic()
             self._display.show_new_lines()
             if self.output_passthrough is not None:
+                # Continue the process that copies the output if it has long been stopped, as the ranks wait for it.
                 self.output_passthrough.keep_awake(now)
             if self._debugger is not None:
                 self._debugger.poll(now, self._display.progress.clear)
@@ -260,7 +262,7 @@ class Viewer:
             any other signal    preempt the job                         exit
 
         Slurm announces its time limit with one of the WARNINGS, such as SIGUSR1. A script that is a task of srun gets
-        that signal, if it has a handler for it.
+        that signal, if it has a handler for it. It then gets the following SIGTERM too, for which it may be waiting.
         """
         if self.srun_task_signals is not None and number == signal.SIGTERM:
             self.srun_task_signals.pass_on_term()
@@ -307,10 +309,11 @@ class Viewer:
 
     # --- shutdown
 
-    def _end(self, answer: dict[str, Any], signals: SignalQueue) -> int:
+    def _end(self, last_status_json: dict[str, Any], signals: SignalQueue) -> int:
         """Print the remaining output and the verdict, and wait for our supervisor to exit."""
         self._drain_output()
-        verdict_json = without_deleted(self._poller.final_verdict() or answer, self.target.folder)
+        # The verdict must not list checkpoints that have been deleted since.
+        verdict_json = without_deleted(self._poller.final_verdict() or last_status_json, self.target.folder)
         verdict = decode_status(verdict_json)
         self._display.progress.clear()
 

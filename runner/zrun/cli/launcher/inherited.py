@@ -1,7 +1,7 @@
 """Warns about what a job unexpectedly inherits, or does not inherit, from the launching shell.
 
-Under `zrun launch`, other launchers' ranks and sizes are dropped. The CPU affinity mask and root privileges are
-inherited.
+Under `zrun launch`, the job does not get other launchers' variables, such as RANK and WORLD_SIZE. It does inherit the
+CPU affinity mask and root privileges.
 """
 
 import contextlib
@@ -109,7 +109,8 @@ def _in_a_container(environment: Mapping[str, str], system: Path) -> bool:
 def _check_launcher_variables(environment: Mapping[str, str]) -> Iterator[str]:
     """Name the variables of other launchers, such as RANK, that this shell has and that the job will not get."""
     _, dropped = env.without_launcher_variables(environment)
-    names = [name for name in dropped if not name.startswith("ZRUN_")]  # set for this command or an enclosing job
+    # zrun's own variables were set for this command or by an enclosing job, and deserve no warning.
+    names = [name for name in dropped if not name.startswith("ZRUN_")]
     if "SLURM_JOB_ID" in environment:  # Slurm sets them in every job, so they are nobody's settings
         names = [name for name in names if not name.startswith("SLURM_")]
     if names:

@@ -43,7 +43,7 @@ CELLS: Final = (
 )
 """(symbol, style, label), indexed by a rank's state byte (decisions/views/rank_grid.py). A higher byte is worse."""
 _AT_WORK: Final = range(1, 5)
-"""The cells whose label says that a rank is doing something."""
+"""The indices in CELLS from "starting" to "saving", whose labels say that a rank is doing something."""
 _OUTDATED_S: Final = 2.0
 _MAX_RANK_SYMBOLS: Final = 2000
 """Above this many ranks, each symbol stands for a node and shows its worst rank."""
@@ -109,6 +109,7 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
         facts.append(f"ETA {console.format_duration((total - step) / rate)}")
     if now["goodput"] is not None:
         facts.append(f"{now['goodput']:.1%} of the time in training")
+    # A job that stands still must not show its last throughput.
     metrics = [(name, value) for name, value in now["metrics"].items() if advancing or name != "tokens_s"]
     facts += [f"{name} {_short(value)}" for name, value in metrics[:4]]
 
@@ -144,7 +145,7 @@ def _incidents(incidents: Sequence[IncidentSummary], width: int) -> list[Rendera
 
 
 def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
-    """Render a legend, and then a table of the ranks or, if the data has no rows, a grid of symbols."""
+    """Render a legend, and then a table of the ranks. Without their details (`now["rows"]`), render a grid instead."""
     cells = b64decode(now["ranks"]["states"])
     if not cells:
         return [Text("no rank has started yet", style="dim")]
@@ -165,17 +166,20 @@ def _ranks(now: LiveUpdate, width: int, max_rows: int) -> list[RenderableType]:
     unhealthy_ranks = ", ".join(str(rank["rank"]) for rank in now["ranks"]["unwell"][:20])
     if unhealthy_ranks:
         lines.append(Text(console.one_line(f"unhealthy: {unhealthy_ranks}", width), style="bold red"))
-    rows = [shown[start : start + width] for start in range(0, len(shown), width)]
-    worst_first = sorted(rows, key=lambda row: -max(row)) if len(rows) > max_rows else rows
+    grid_lines = [shown[start : start + width] for start in range(0, len(shown), width)]
+    worst_first = sorted(grid_lines, key=lambda row: -max(row)) if len(grid_lines) > max_rows else grid_lines
     for row in worst_first[:max_rows]:
         lines.append(Text.assemble(*[(CELLS[cell][0], CELLS[cell][1]) for cell in row]))
-    if len(rows) > max_rows:
-        lines.append(Text(f"… {len(rows) - max_rows} more lines, none worse", style="dim"))
+    if len(grid_lines) > max_rows:
+        lines.append(Text(f"… {len(grid_lines) - max_rows} more lines, none worse", style="dim"))
     return lines
 
 
 def _by_node(cells: bytes, layout: Sequence[Sequence[int]]) -> bytes:
-    """Reduce rank states to the worst per node. `layout` contains [first rank, ranks per node, nodes] groups."""
+    """Reduce rank states to the worst per node.
+
+    `layout` has [first rank, ranks per node, nodes] groups: [[0, 8, 2], [16, 4, 1]] is two nodes of 8 and one of 4.
+    """
     worst = []
     for first, count, nodes in layout:
         worst += [max(cells[start : start + count], default=0) for start in (first + count * n for n in range(nodes))]

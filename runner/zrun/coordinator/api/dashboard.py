@@ -35,16 +35,17 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         The first batch from `changes` lists every job, changed or not, so summaries are sent only after it.
         `allowed` tells whether the client's credential is still valid.
         """
-        sent_event_by_job: dict[str, int] = {}
+        sent_history_versions: dict[str, int] = {}
         async for changed in changes.changed(allowed=allowed):
             for version, name in changed:
                 record = cluster.jobs.get(name)
                 if record is None:
-                    continue  # evicted while earlier events were being sent
+                    continue  # the coordinator has forgotten the job while this loop was sending
                 if name in watched:
-                    last_event, history = feed.history_json(record)
-                    if sent_event_by_job.get(name) != last_event:
-                        sent_event_by_job[name] = last_event
+                    # The history is sent only if it has changed, and the live data every time.
+                    history_version, history = feed.history_json(record)
+                    if sent_history_versions.get(name) != history_version:
+                        sent_history_versions[name] = history_version
                         yield event("story", history)
                     yield event("now", feed.live_json(record, version))
                 elif is_past_first_batch:

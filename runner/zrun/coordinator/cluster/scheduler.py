@@ -1,6 +1,6 @@
 """Decides which nodes each job may use.
 
-It describes each job as a *claim* on resources and each node as a capacity, and leaves the choice to the pure function
+It describes each job as a ResourceRequest and each node as a NodeCapacity, and leaves the choice to the pure function
 `allocate`. It runs only after a relevant change, and is rate-limited in large clusters. The caller applies the results.
 """
 
@@ -32,9 +32,9 @@ MAX_ROUNDS: Final = 10
 
 
 class Scheduler:
-    """Recomputes the allocation in `allocation_rounds`, once `mark_outdated` has marked it as outdated.
+    """Recomputes the allocation in `allocation_rounds`, after each call of `mark_outdated`.
 
-    `counted` means that several jobs share the nodes, so the GPUs and memory that each takes must be counted. Otherwise
+    Pass `counted=True` if several jobs share the nodes, so that the GPUs and memory of each must be counted. Otherwise
     the coordinator is *embedded* in a single job, which takes whole nodes.
     """
 
@@ -45,7 +45,6 @@ class Scheduler:
         self._rest_until = 0.0
 
     def mark_outdated(self) -> None:
-        """Mark the allocation as outdated."""
         self._due = True
 
     def allocation_rounds(self) -> Generator[dict[str, JobAllocation], None, None]:
@@ -54,6 +53,7 @@ class Scheduler:
         Apply each before requesting the next: doing so may free other nodes and trigger another round.
         """
         began = time.monotonic()
+        # Applying an allocation can lead to a nested call, whose work the outer call's next round does.
         if self._running or not self._due or began < self._rest_until:
             return
 
@@ -88,12 +88,12 @@ class Scheduler:
             # The job's checkpoint or its data stream may dictate how many nodes the next attempt needs.
             min_nodes=required_nodes(state) or spec.nodes_min,
             max_nodes=max(spec.nodes_min, spec.nodes_max),
-            is_waiting_for_nodes=state.stage in NEEDS_NODES,  # it is waiting for nodes
+            is_waiting_for_nodes=state.stage in NEEDS_NODES,
             nodes_in_use=nodes_in_use,  # it keeps these, because it may have processes there
-            offered_nodes=job.allocated_nodes,  # the nodes allocated to it so far
+            offered_nodes=job.allocated_nodes,
             spares=max(spec.placement.spares, replacements_wanted(state)),
             exclusion_reason=lambda node: self._unwanted(job, node),
-            # These nodes have a process that cannot be killed, and must be replaced.
+            # A stuck node has a process that cannot be killed.
             nodes_to_replace=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
         )
 
@@ -144,18 +144,19 @@ class Scheduler:
     def _is_present(self, node_entry: NodeEntry) -> bool:
         """Return whether the node is connected or expected back."""
         disconnected_at = node_entry.disconnected_at
+        # Unlike `clock`, the silence clock leaves out the coordinator's own stalls, in which no node could reconnect.
         away_s = 0.0 if disconnected_at is None else self._cluster.silence_clock.now - disconnected_at
         if node_entry.report is None:  # the coordinator has restarted, after which agents take longer to reconnect
             return away_s < RECONNECT_S
         return away_s < RETURN_S
 
     def _capacity(self, node_entry: NodeEntry) -> NodeCapacity:
-        """Describe what the node offers. A capacity's `unavailable_reason` says why no job may start there, or is empty."""
+        """Describe what the node offers, or why no job may start there."""
         if node_entry.report is None:
             return NodeCapacity(
                 node_entry.node, unavailable_reason="no report since the coordinator started", is_expected_back=True
             )
-        if not self.is_multi_job:
+        if not self.is_multi_job:  # the job takes the whole node, so the amounts do not matter
             return NodeCapacity(
                 node_entry.node, unavailable_reason=absence_reason(node_entry, self._cluster.silence_clock.now)
             )

@@ -34,7 +34,7 @@ TABLES: Final = {
     "snapshots": "job TEXT NOT NULL PRIMARY KEY, n BIGINT NOT NULL, shape TEXT NOT NULL, state {bytes} NOT NULL",
     "meta": "key TEXT NOT NULL PRIMARY KEY, value TEXT",
 }
-"""A snapshot is a job's state after event `n`, which replaces its earlier events in a replay. `shape` is its schema."""
+"""A saved state is that of a job after event `n`. It replaces the earlier events in a replay. `shape` is its schema."""
 _SQLITE_TYPES: Final = {"number": "INTEGER", "bytes": "BLOB"}
 _UNCOVERED_EVENTS: Final = (
     "SELECT events.n, events.job, at, wall, event FROM events LEFT JOIN snapshots ON snapshots.job = events.job "
@@ -87,7 +87,10 @@ class Store(ABC):
             return bool(list(connection.execute("SELECT n FROM snapshots LIMIT 1")))
 
     def saved_states(self, shape: str) -> list[tuple[str, int, str, bytes]]:
-        """Return the saved states with this schema, each as (job, n, shape, state), and delete all others."""
+        """Return the saved states with this schema, each as (job, n, shape, state).
+
+        Any others, such as those of another release, are deleted. Their jobs are then replayed from the events.
+        """
         with self._writing() as connection:
             connection.execute("DELETE FROM snapshots WHERE shape != :shape", {"shape": shape})
             return list(connection.execute("SELECT job, n, shape, state FROM snapshots"))
@@ -98,7 +101,7 @@ class Store(ABC):
             yield from map(EventRow._make, connection.execute(_UNCOVERED_EVENTS))
 
     def read_event_stats(self) -> tuple[int, int, float]:
-        """Return the number of the newest event, the count of all events, and the newest one's machine time."""
+        """Return the newest event's number `n`, the count of all events, and the newest event's time `at`."""
         with self._reading() as connection:
             [(count,)] = connection.execute("SELECT count(*) FROM events")
             [(n, at)] = list(connection.execute("SELECT n, at FROM events ORDER BY n DESC LIMIT 1")) or [(0, 0.0)]
@@ -141,10 +144,8 @@ class SqliteStore(Store):
     """
 
     shared = False
-    retryable_errors = (
-        sqlite3.Error,
-        OSError,
-    )  # OSError if the lease cannot be read, because its file server is unreachable
+    # OSError is raised if the lease cannot be read, because its file server is unreachable.
+    retryable_errors = (sqlite3.Error, OSError)
 
     def __init__(self, path: Path, *, exclusive: bool = False) -> None:
         self._path = path
@@ -300,6 +301,7 @@ def _take_lock(path: Path) -> Callable[[], None]:
     """Lock the journal against a second coordinator and return the function that unlocks it."""
     try:
         handle = os.open(path.with_name(path.name + ".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        # Create the journal's file here, because SQLite would let other users read it.
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
     except OSError as error:
         raise _open_error(path, error) from error

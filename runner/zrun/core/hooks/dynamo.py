@@ -11,7 +11,7 @@ Until `connect` has found torch, nothing can be compiled and these functions onl
 
 `torch.compiler.disable` would be simpler, but it breaks the graph and imports Dynamo.
 
-The tools are `never_compile_frame` for a single frame, `hide_from_compiler` for a callback of zrun's, and
+The tools are `never_compile_frame` for a single frame, `hide_from_compiler` for a whole function of zrun's, and
 `wrap` and `wrap_with_observer` for a hook around a library's function.
 """
 
@@ -46,7 +46,7 @@ _swap_callback: Callable[[Any], Any] = _nothing
 """Sets Dynamo's callback for new frames, and returns the previous one. None turns Dynamo off."""
 _skip_code: Callable[[CodeType], None] = _nothing
 _skipped: set[CodeType] = set()
-"""The code of all `never_compile_frame` functions, so that `connect` can mark those that were defined before torch's import."""
+"""The code of all `never_compile_frame` functions, so that `connect` can mark those from before torch's import."""
 
 
 def connect() -> None:

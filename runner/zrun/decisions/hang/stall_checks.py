@@ -1,9 +1,8 @@
 """The hang detector's checks of time limits: the collective timeout, and the limit of each rank's phase.
 
 Say that steps may take 30 s, and that rank 1 has been stuck in the script for 40 s, while rank 0 waits for it in an
-all-reduce. Both have a `no_progress_s` of 40, and so are `is_past_timeout` their `limit`. Rank 0 is also `awaits_peers_or_device`, like any rank that
-waits for its peers or for a stalled GPU. The Diagnosis lists rank 1 under `culprits` and rank 0 under `waiting_ranks`, and
-`check_stalled` returns a suspicion of rank 1.
+all-reduce. Both have made no progress for 40 s, and so are past their limit. The Diagnosis lists rank 1 under
+`culprits` and rank 0 under `waiting_ranks`, and `check_stalled` returns a suspicion of rank 1.
 """
 
 from collections.abc import Mapping, Sequence
@@ -92,7 +91,7 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     if provable and diagnosis.kind == "mismatched":
         limits.append(_MISMATCH_LIMIT)
     elif not is_any_over_limit:
-        return None
+        return None  # the wait was no proved mismatch after all, and its phase still allows it
 
     # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
     choose = min if diagnosis.certain else max
@@ -120,20 +119,24 @@ def _weigh_signs(
 ) -> Suspicion | None:
     """Decide whether culprits that are over their `limit` are suspects. They may just be in a long step."""
     culprits = diagnosis.culprits
-    quiet = min(observed.no_progress_s for observed in culprits)
+    no_progress_s = min(observed.no_progress_s for observed in culprits)
 
     # The duration alone is weak evidence, so look for other signs of a hang: peers wait for the culprits, or those use
     # no CPU, are in uninterruptible sleep or are blocked on the GIL.
     hang_signs = find_second_signs(diagnosis, limit)
     computing = not hang_signs and not any(observed.awaits_peers_or_device for observed in culprits)
     if not hang_signs:
+        # Set-up, such as tokenizing a dataset, may compute for any length of time.
         have_begun_training = all(observed.row.step for observed in culprits)
-        if not have_begun_training or quiet < _WEAK_EVIDENCE_FACTOR * limit.seconds:
+        if not have_begun_training or no_progress_s < _WEAK_EVIDENCE_FACTOR * limit.seconds:
             return None
         hang_signs = [f"step {culprits[0].row.step} unchanged"]
 
     because = [
-        f"no progress for {quiet:.1f} s; the limit of this phase is {format_seconds(limit.seconds)} ({limit.source})"
+        (
+            f"no progress for {no_progress_s:.1f} s; "
+            f"the limit of this phase is {format_seconds(limit.seconds)} ({limit.source})"
+        )
     ]
     if not all(observed.records_collectives for observed in live_ranks):
         because.append("collectives are not recorded for this script: only step progress is known")
@@ -169,10 +172,10 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
 
     A rank that polls while another waits in a collective cannot be told from one that sleeps by mistake.
     """
-    free = [observed.rank for observed in diagnosis.culprits if not observed.awaits_peers_or_device]
+    unblocked_ranks = [observed.rank for observed in diagnosis.culprits if not observed.awaits_peers_or_device]
     signs = []
     for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input")):
-        if ranks := [rank for rank in free if context.deliberate_waits.get(rank) is how]:
+        if ranks := [rank for rank in unblocked_ranks if context.deliberate_waits.get(rank) is how]:
             signs.append(f"{format_ranks(ranks)} {text}")
 
     if all(
@@ -186,6 +189,7 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
 def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> list[str]:
     """Describe the signs that the suspects work. With an explicit patience, only file I/O and the stack count."""
     signs = []
+    # Whatever a rank's host is doing, it cannot explain a stalled GPU.
     suspects = [observed for observed in diagnosis.culprits if not observed.device_stalled]
     reading = [
         observed.rank for observed in suspects if now - context.histories[observed.rank].files_moved_at < _BUSY_S
@@ -197,7 +201,7 @@ def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> l
         who = format_ranks_with(working, "is", "are")
         signs.append(f"{who} saving, compiling or evaluating, according to the stack")
 
-    # Only for the `unblocked_culprits` culprits, which may be running the script's code, is activity a sign of work.
+    # A blocked rank may spin while it waits. So activity counts only for those that may be running the script's code.
     active = [
         observed.rank
         for observed in diagnosis.unblocked_culprits
@@ -209,7 +213,7 @@ def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> l
     return signs
 
 
-def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total: int) -> Suspicion | None:
+def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, rank_count: int) -> Suspicion | None:
     """Report ranks that make progress but keep others waiting. Only the collective timeout ends such a wait."""
     culprits = diagnosis.culprits
     waited = min((observed.no_progress_s for observed in diagnosis.waiting_ranks), default=0.0)
@@ -225,7 +229,7 @@ def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total
     )
     waiters = format_ranks(observed.rank for observed in diagnosis.waiting_ranks)
     text = (
-        f"{waiters} of {total} ranks have waited {waited:.1f} s in "
+        f"{waiters} of {rank_count} ranks have waited {waited:.1f} s in "
         f"{collective_of(diagnosis) or MEETING}; {late} not arrived{format_details(culprits)}"
     )
     quiet_s = min(observed.no_progress_s for observed in culprits)
@@ -241,6 +245,7 @@ def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, total
 def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, MeetingPosition]) -> Diagnosis:
     """Find the culprits from the GPUs' positions, or else from the hosts', and correct that for ranks in meetings.
 
+    A *meeting* is an exchange of zrun's own among all ranks, in which they wait as they do in a collective.
     If all ranks are stuck alike, `narrow_suspects` picks those in uninterruptible sleep or blocked on the GIL.
     """
     diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)

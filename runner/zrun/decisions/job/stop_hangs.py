@@ -17,11 +17,11 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     """Act on the hang detector's latest report."""
     job = context.job
     if event.attempt != job.attempt or any(node.stopped_at is not None for node in members(job)):
-        return
+        return  # the report is about an earlier attempt, or the ranks may be saving
     if not _is_stalled(event):
         context.cancel_timers(PATIENCE)
     elif event.provable or event.timed_out:
-        force_stop(context, event.roll_call)
+        force_stop(context, event.roll_call)  # such as "3 of 4 ranks in all_reduce #17; rank 2 missing"
     else:
         _start_patience_timer(context)
 
@@ -46,6 +46,7 @@ def cancel_fault_timers(context: EventContext) -> None:
     context.cancel_timers(BUSY, SETTLE)
     incident = context.job.open_incident
     stop_will_save = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
+    # A stop with a save waits for every rank, so one that already hangs would use up the whole grace period.
     if stop_will_save and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
         _start_patience_timer(context)
     else:

@@ -21,6 +21,7 @@ class Source(Enum):
 
     JOB_FILE = auto()
     NAMED_COMMAND = auto()
+    """A command whose job the user has named."""
     COMMAND = auto()
 
 
@@ -30,13 +31,13 @@ class LaunchRequest:
 
     Attributes:
         place: The runs' parent directory or their coordinator, for messages.
-        resume: The id given with `--resume`; empty without one, and None without the option.
-        observe: `--observe` was given, with which a command does not continue its last run unasked.
+        resume: The id in `--resume ID`. It is "" for a bare `--resume`, and None without the option.
+        observe: `--observe` was given. A command then continues its last run only with `--resume`.
         slurm: The enclosing Slurm job. At a submission, it has no id yet.
         on_cluster: The job goes to a standalone coordinator.
         attach: If a run is live at that coordinator, follow it instead of failing.
-        once: The key of `--once`. A run that has finished at that coordinator with this key is not repeated.
-        goes_back: `--step` was given, with which a run that has succeeded can be resumed too.
+        once_key: The key of `--once`. A run that has finished at that coordinator with this key is not repeated.
+        has_step_option: `--step` was given, with which a run that has succeeded can be resumed too.
         is_launch: The request comes from a launcher below a command, such as a torchrun line in a shell script.
 
     """
@@ -65,12 +66,12 @@ class Match:
     """How an earlier run with the same settings and as many arguments compares with this launch.
 
     Attributes:
-        changed: The variables that had other values.
+        changed_variables: The environment variables that had other values.
         other_arguments: How many arguments had other values.
         is_incidental: Those differences may have come about by themselves, as with today's date in a name.
         is_recorded: Releases up to 0.2.0 kept no record, so their runs continue only on request.
-        has_twin: Another run had the same identity, at the same time or below the same command.
-        other_contents: Those of the other arguments that name a file which the command has written.
+        has_twin: An identical launch ran at the same time or below the same command, so either run may be meant.
+        other_contents: The differing arguments that name a file which the command has written, such as a config.
 
     """
 
@@ -91,7 +92,7 @@ class Match:
         return self.is_recorded and not self.distance
 
     def describe(self) -> str:
-        """Say how the run was started."""
+        """Name what the run was started with, in contrast to this launch, such as "other values of LR"."""
         if self.other_arguments and self.other_arguments == len(self.other_contents):
             return f"another content of {', '.join(self.other_contents[:MOST_NAMED])}"
         if self.other_arguments:
@@ -181,9 +182,9 @@ class RunChoice:
     Attributes:
         folder: The run to resume, or None to start a new one.
         message: Explains the choice to the user.
-        done: The run is not to be started: it has succeeded, or a cluster has it, and it is only followed.
-        requeued: Slurm has killed every process of the previous launch, by a requeue or by ending its job.
-        unasked: The run continues only because the command is the same.
+        needs_no_start: The run has succeeded, or a cluster has it, and it is only followed.
+        was_killed_by_slurm: Slurm has killed every process of the previous launch, by a requeue or by ending its job.
+        is_implicit_resume: The run continues only because the command is the same.
         earlier_attempts: How many attempts the run made before it had this directory.
         warning: Says how the launch differs from the run that it continues.
         is_submitted: This Slurm job was submitted for the run.

@@ -17,7 +17,7 @@ _IP_ADDRESS: Final = re.compile(r"(?<![\w.])\d{1,3}(\.\d{1,3}){3}(?![\w.])")
 
 
 class Addresses:
-    """Knows this machine, and those of the allocation that the environment `variables` describe."""
+    """Knows this machine, and those of the Slurm allocation that the environment `variables` describe."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         host_name = socket.gethostname()
@@ -48,7 +48,7 @@ class Addresses:
         return self._allocation.mask(text)
 
     def is_machine(self, name: str) -> bool:
-        """Whether the name is that of this machine or of its allocation."""
+        """Whether `name` is a name or address of this machine, or the value of MASTER_ADDR or SLURM_JOB_NODELIST."""
         if name in self._machines:
             return True
         with suppress(ValueError, OSError):

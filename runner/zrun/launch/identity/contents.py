@@ -21,9 +21,9 @@ from zrun.launch.identity.values import digest
 _LARGEST_TEXT: Final = 1 << 20
 _BLOCK: Final = 1 << 18
 _MOST_BLOCKS: Final = 256
-"""Of a larger file, this many blocks are read, evenly spread. It may be a model of many gigabytes."""
+"""About this many evenly spread blocks are read of a huge file, such as a model. A change between them is missed."""
 _MOST_FILES: Final = 200
-"""A folder may hold a staged data set."""
+"""Only this many files of a folder count, because it may hold a whole dataset. A change in the others is missed."""
 
 
 def of_file(path: Path, without_ports: Callable[[str], str]) -> str:

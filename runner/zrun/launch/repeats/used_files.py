@@ -26,7 +26,10 @@ class UsedFiles:
 
     @cached_property
     def source_digests(self) -> dict[str, str]:
-        """The digests of the code and settings that the run has read, by path. OUTPUT marks its output folder."""
+        """The digests of the code and settings that the run has read, by path.
+
+        The output folder is listed too, with `sources.OUTPUT` in place of a digest.
+        """
         # Rank 0's record is taken for the whole job.
         return sources.read(sources.locate(self.folder.root, 0))
 
@@ -52,7 +55,8 @@ class UsedFiles:
         An edit from `--config small.yaml` to `--config large.yaml` counts if the run has read small.yaml, and that file
         still exists. One from `--lr 0.1` to `--lr 0.2` counts only with an output folder such as out/lr-0.1.
         """
-        # The words at the `inserted` positions were not in the job file's text, so no edit can have removed them.
+        # The words at the `inserted` positions, such as the value of a variable, were not in the job file's text. So
+        # no edit can have removed them.
         literal_words = [word for position, word in enumerate(old_spec["run"]) if position not in inserted]
         old_values = _values([*literal_words, *old_spec["env"].values()])
         new_values = _values([*spec.run, *spec.env.values()])
@@ -66,7 +70,7 @@ class UsedFiles:
                 continue
             # A shell script counts as used, although the ranks have no record of reading it.
             is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
-            if is_used and path.exists():  # otherwise it was only renamed
+            if is_used and path.exists():  # a used path that is gone is taken to have been renamed
                 return True
             # The value may be a part of the output folder's name, unless the job still names that folder outright.
             if Path(self.output_folder) not in new_paths and self._is_output_named_after(value, spec.workdir):

@@ -27,7 +27,7 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     rollback = {}
     if isinstance(origin, Command):
         rollback = rollback_options(Target(folder.job, spec.name, folder), origin.step, origin.skip_batches)
-    elif choice.is_submitted:
+    elif choice.is_submitted:  # this is inside a Slurm job, and the options were given when it was submitted
         rollback = _submitted_rollback(folder)
 
     spec = keep_seeding(spec, read_json(folder.spec_json))
@@ -45,9 +45,10 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
     record = slurm_record.read(folder)
     if record is None or record["submission"] is None:
         return {}
-    # Either no allocation has begun the run yet, or the last one has left its resume request unread.
-    is_due = record["restarts"] is None or "step" in read_json(folder.resume_request)
-    return record["submission"]["rollback"] if is_due else {}
+    # The options are still unused if no allocation has begun the run, which would have set "restarts", or if the last
+    # one has left its resume request unread.
+    is_unused = record["restarts"] is None or "step" in read_json(folder.resume_request)
+    return record["submission"]["rollback"] if is_unused else {}
 
 
 def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:

@@ -120,9 +120,9 @@ def reap_children() -> Iterator[tuple[int, int]]:
 
 
 def kill_session(leader: int, started: int) -> None:
-    """Kill every process in the session that this leader created.
+    """Kill every process in the session that `leader` created. `started` is the leader's start time in clock ticks.
 
-    The leader's pid cannot be reused while the session has members, so a reused pid means that it is empty.
+    The leader's pid cannot be reused while the session has members, so a reused pid means that the session is empty.
     """
     if read_start_time(leader) not in (0, started):  # 0 means that no process has this pid
         return

@@ -26,13 +26,13 @@ def main() -> None:
     }
     if not env_builders.keys() <= vars(launch).keys():
         sys.exit("this version of Accelerate is not supported")
-    used: set[str] = set()
+    used_options: set[str] = set()
 
     class Recorder(argparse.Namespace):
         """Records which options Accelerate reads as it builds the ranks' environment."""
 
         def __getattribute__(self, name: str) -> Any:
-            used.add(name)
+            used_options.add(name)
             return super().__getattribute__(name)
 
     def report(launcher: str, options: argparse.Namespace, *_: object) -> None:
@@ -52,7 +52,7 @@ def main() -> None:
             "environment": environment,
             "options": vars(options),
             "given": sorted(getattr(options, "nondefault", ())),  # the options on the command line
-            "used": sorted(used),
+            "used": sorted(used_options),
         }
         # The prefix lets accelerate.py find this line among whatever the libraries print.
         print("\nzrun-accelerate", json.dumps(answer, default=str))

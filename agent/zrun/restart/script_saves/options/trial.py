@@ -42,8 +42,7 @@ class OptionTrial:
         self._ledger = ledger
         self._entries = entries
         self._filled = ""
-        """The option as zrun has filled it in, such as `--resume out/last.pt`. Empty if it has not, or that has failed.
-        """
+        """The option as zrun has filled it in, such as `--resume out/last.pt`. A refusal empties it again."""
         self._checkpoint: Checkpoint | None = None
         """The checkpoint for which that value stands."""
         self._try = Try(0, last=True)
@@ -62,6 +61,7 @@ class OptionTrial:
 
     def begin(self, arguments: str, checkpoint: Checkpoint) -> None:
         """Note that the script's resume option now has `arguments`, which stand for `checkpoint`."""
+        # A script may parse its arguments several times, but the value is announced only once.
         if self._rank.rank == 0 and arguments != self._filled:
             self._rank.say(f"restarting with {arguments}, the script's own resume option")
             self._ledger.append(outcomes.FILLED, cause=env.get(env.RESTART_CAUSE))
@@ -73,6 +73,7 @@ class OptionTrial:
 
         `has_read` says whether the script has read the checkpoint.
         """
+        # A ResumeRiskError is zrun's own, and has its explanation already.
         if not self._filled or self._was_stopped(error) or isinstance(error, ResumeRiskError):
             return None
 
@@ -83,6 +84,7 @@ class OptionTrial:
         else:
             outcome = f"{type(error).__name__}: {message_of(error)}"
 
+        # Unreachable storage would have failed with any value.
         is_outage = error is not None and find_outage_of(error) is not None
         if is_outage or NOT_THE_SCRIPTS_FAULT.search(outcome):
             return None
@@ -145,7 +147,7 @@ class OptionTrial:
         return bool(gave_way_in) and failed_attempts.issuperset(range(max(gave_way_in) + 1, self._rank.attempt))
 
     def _ask_for_arguments(self) -> str:
-        """Give no example, because every value that zrun can think of has failed."""
+        """Return the final error's hint. It has no example, because every value that zrun knows has failed."""
         setting = "--restart-args" if self._rank.settings.torchrun_form else "restart.args"
         path = self._checkpoint.path if self._checkpoint is not None else "the checkpoint"
         return (

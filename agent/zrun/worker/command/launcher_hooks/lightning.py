@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from zrun.worker.spawned.lightning import OwnRanks
 
 own_ranks: Final[list["OwnRanks"]] = []
-"""Has one entry if this process is a command's only rank. That object can add Lightning's ranks to the same job."""
+"""Holds the object that adds Lightning's ranks to this job. Empty unless this process is a command's only rank."""
 
 
 def hook(hooks: Patches) -> None:
@@ -60,6 +60,7 @@ def _needs_ranks(launcher: Any) -> bool:
     if world_size == 1 or cluster.local_rank() != 0:
         return False
     if not cluster.creates_processes_externally:
+        # This is the ordinary case: Lightning is about to start the other ranks itself.
         return True
 
     # Lightning will start no ranks, because it expects a launcher such as srun to have done so. zrun steps in if that

@@ -99,12 +99,13 @@ def token(
     return 0
 
 
-def _derive_for_workload(name: str, uid: str, admin: str, valid: str | None) -> str:
+def _derive_for_workload(name: str, uid: str, admin_token: str, valid: str | None) -> str:
+    """Return a token for the pods of the Kubernetes Job with this name and uid."""
     if not (name and UID.fullmatch(uid)):
         raise UsageError("a workload's token needs the job's name and a uid", "zrun token NAME --workload UID")
-    if not admin:
+    if not admin_token:
         raise UsageError("the admin token is not known", f"set {env.TOKEN_FILE}, or pass --dir")
-    return derive_scoped_token(admin, Workload(name, uid).grant(_expiry_time(valid)))
+    return derive_scoped_token(admin_token, Workload(name, uid).grant(_expiry_time(valid)))
 
 
 def _expiry_time(valid: str | None) -> int:
@@ -112,18 +113,18 @@ def _expiry_time(valid: str | None) -> int:
     return int(time.time() + parse_duration(valid)) if valid else 0
 
 
-def _derive_scoped(admin: str, scope: Scope, job: str, valid: str | None) -> str:
+def _derive_scoped(admin_token: str, scope: Scope, job: str, valid: str | None) -> str:
     """Return a token for `scope` that lasts for the duration `valid`."""
     expires_at = _expiry_time(valid)
     if scope is not Scope.WORKER:
-        return derive_scoped_token(admin, Grant(scope, expires_at=expires_at))
+        return derive_scoped_token(admin_token, Grant(scope, expires_at=expires_at))
     if not JOB_ID.fullmatch(job):
         raise UsageError("a worker token requires a job", "pass the full job id: zrun token JOB --scope worker")
-    return derive_scoped_token(admin, Grant(scope, job, expires_at))
+    return derive_scoped_token(admin_token, Grant(scope, job, expires_at))
 
 
 def _read_admin_token(target: Target) -> str:
-    """Return a standing coordinator's token from the environment, or else the token in the run's directory."""
+    """Return a standalone coordinator's token from the environment, or else the token in the run's directory."""
     admin_token = ""
     if target.coordinator:
         admin_token = token_from_env()
@@ -135,6 +136,7 @@ def _read_admin_token(target: Target) -> str:
 
 
 def _create_join_token(directory: Path | None, address: str, valid_s: float, as_json: bool) -> int:
+    """Ask the running coordinator for a single-use token, and print it."""
     from zrun.client.http import Client
 
     if directory is not None:

@@ -14,7 +14,7 @@ def record_recovery(context: EventContext, origin: str) -> None:
     incident = context.job.open_incident
     current = context.job.latest_attempt
     if incident is None or current is None or incident.attempt >= current.number:
-        return
+        return  # no incident is open, or it belongs to the current attempt, which has yet to recover from it
     _record_cost(context, incident, current)
     context.close_incident(f"attempt {current.number} {origin}")
 
@@ -44,25 +44,29 @@ def _step_before_failure(job: Job, failed_attempt: AttemptRecord) -> int | None:
     """
     trained = [attempt for attempt in job.attempts if attempt.number <= failed_attempt.number and attempt.first_step]
     last_trained = trained[-1] if trained else failed_attempt
+    # If zrun's own processes were lost with an attempt, its last recorded step is only a lower bound.
     if failed_attempt.end_unseen or last_trained.end_unseen:
         return None
-    # If that attempt has ended without an incident, as in a clean stop, its steps do not count as lost.
+    # The steps of `last_trained` count as lost only if it ended with an incident, and not in a clean stop.
     return max(
         failed_attempt.highest_completed_step, last_trained.highest_completed_step if last_trained.incident else 0
     )
 
 
 def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
-    """An incident during a stop or preemption closes with the job, but only the resume shows the steps that it cost."""
+    """Record the steps lost to an incident during a stop or preemption, such as a rank that died while saving.
+
+    That incident was closed when the job ended, but only the resume by `current` shows what it has cost.
+    """
     attempts = context.job.attempts
-    ended = attempts[-2] if len(attempts) > 1 else current
-    if not ended.incident or ended.outcome == "fault":
+    stopped_attempt = attempts[-2] if len(attempts) > 1 else current
+    if not stopped_attempt.incident or stopped_attempt.outcome == "fault":
         return  # the stop was clean, or it was no stop
     if not current.resumed_step or current.rollback_step is not None:
         return  # no resume has been seen, or it goes back to an older checkpoint on purpose
 
-    incident = context.job.incidents[ended.incident - 1]
-    incident.steps_lost = max(0, ended.highest_completed_step - current.resumed_step)
+    incident = context.job.incidents[stopped_attempt.incident - 1]
+    incident.steps_lost = max(0, stopped_attempt.highest_completed_step - current.resumed_step)
     context.update_incident(incident)
 
 

@@ -28,6 +28,7 @@ def describe_final_save(job: Job, attempt: AttemptRecord) -> str:
     if stop_steps:
         return f"the ranks on {', '.join(late_nodes)} did not stop with the others at step {min(stop_steps)}, {saves}"
     # No node has stopped at a step. Mention the missing final checkpoint only if zrun would have written one.
+    # `state_refused` means that zrun has given up on a captured loop, and will not restore its own saves.
     zrun_was_saving = (
         attempt.protection is not None and attempt.protection.saver == "zrun" and not attempt.state_refused
     )
@@ -70,13 +71,16 @@ def own_checkpoint_step(job: Job) -> int | None:
     point = find_resume_point(job)
     if point is not None and point.source is ResumeKind.ZRUN:
         return point.step
-    # A Session may have saved step 0, before any training. `find_state` does not count that as a resume point.
+    # A Session may have saved step 0, before any training. That does not count as a resume point above.
     saved = job.newest_checkpoint
     return 0 if saved is not None and not saved.step and job.script_save is None else None
 
 
 def name_step(step: int, origin: str) -> str:
-    """Name a step. A script that began from an earlier checkpoint (`origin`) has a higher number for it than zrun."""
+    """Name a step for the user. `origin` is a checkpoint from before this job with which the script began, or "".
+
+    If the script began at its step 500, then zrun's step 20 is step 520 in the script's log.
+    """
     if origin:
         return f"step {step} (counted from this job's start)"
     return f"step {step}"
@@ -88,7 +92,7 @@ def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
         return True
     has_loaded = attempt.protection.has_loaded if attempt.protection is not None else None
     if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
-        return False
+        return False  # it has resumed, or has gone back on purpose
     # Either value is None if it is unknown. Only a definite 0 or False shows that the attempt has loaded nothing.
     began_at_one = attempt.resumed_step == 0 or has_loaded is False
     return began_at_one and any(other.has_trained for other in job.attempts if other.number < attempt.number)

@@ -35,7 +35,7 @@ class Use(StrEnum):
 
 
 def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
-    """Return what a restart would do with this save, judging by the newest attempt since then that shows it."""
+    """Return what a restart would do with this save: the same as the newest attempt that ignored, refused or loaded."""
     for attempt in reversed(job.attempts):
         if attempt.number < event.attempt:
             break
@@ -47,7 +47,7 @@ def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
         if has_loaded_since(attempt, event):
             return Use.LOADED
 
-    # No attempt shows it, so go by whether zrun knows how to make the script load the save.
+    # No attempt has done any of these, so go by whether zrun knows how to make the script load the save.
     return Use.LOADED if event.save.resumable else Use.UNKNOWN
 
 
@@ -84,7 +84,7 @@ def next_save_wait_s(context: EventContext, within_s: float) -> float:
     job = context.job
     last = job.script_save
     if last is None or last.attempt != job.attempt or not last.save.next_s:
-        return 0.0
+        return 0.0  # this attempt has not saved yet, or its interval is unknown
 
     wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
     # Only a script that still trains will save. It also does so during a stop whose signal is being held back.
