@@ -38,8 +38,12 @@ class ScriptLogs:
     def track_opened_file(self, file: Any) -> None:
         is_text = isinstance(file, io.TextIOWrapper)
         buffer = file.buffer if is_text else file
-        if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom) or not (is_text or "a" in buffer.mode):
+        if not isinstance(buffer, io.BufferedWriter | io.BufferedRandom):
+            return  # it is read-only or unbuffered, so there is nothing to flush
+        may_be_log = is_text or "a" in buffer.mode
+        if not may_be_log:
             return
+
         # Pipes and terminals are left out, since flushing one may block until someone reads it.
         if stat.S_ISREG(os.fstat(buffer.fileno()).st_mode):
             if is_text:

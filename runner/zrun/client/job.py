@@ -142,9 +142,8 @@ class Job:
             client.send_command(self.id, "save")
         # Either zrun commits a checkpoint, or the script writes one in its own format.
         for status in self._poll(timeout, "saved"):
-            if saved_steps := [
-                save["step"] for save in _new_saves(before, status, "checkpoints") if save["tier"] != "memory"
-            ]:
+            new_saves = _new_saves(before, status, "checkpoints")
+            if saved_steps := [save["step"] for save in new_saves if save["tier"] != "memory"]:
                 return int(max(saved_steps))
             script_save = status.raw.get("script_checkpoint")
             if (

@@ -15,7 +15,7 @@ from zrun.core.host.syscalls import kill_group
 HERE: Final = Path(__file__).parent
 TIMEOUT_S: Final = 900.0
 _SHOWN_LINES: Final = 8
-_TORCHRUN: Final = re.compile(r"[WE]\d{4} .*torch/distributed/elastic/multiprocessing/")
+_TORCHRUN_REPORT: Final = re.compile(r"[WE]\d{4} .*torch/distributed/elastic/multiprocessing/")
 """The start of torchrun's report of a failed rank."""
 
 
@@ -60,7 +60,7 @@ def run(
 def _output_tail(output: str) -> list[str]:
     """Return the last lines of a program's output, excluding torchrun's lengthy failure report."""
     lines = output.rstrip().splitlines()
-    report_start = next((index for index, line in enumerate(lines) if _TORCHRUN.match(line)), 0)
+    report_start = next((index for index, line in enumerate(lines) if _TORCHRUN_REPORT.match(line)), 0)
     if report_start:  # 0 if there is no report, or nothing before it to show instead
         lines = lines[:report_start]
     return lines[-_SHOWN_LINES:]

@@ -22,7 +22,10 @@ _LEASE_SHARE: Final = 0.25
 def is_steady(state: NodeState) -> bool:
     """Return whether every rank makes its usual progress, with no fault, stop or save under way."""
     record = state.record
-    if state.doing is not Doing.RUNNING or record.failed_at is not None or state.collecting_incident or record.saving:
+    if state.doing is not Doing.RUNNING:
+        return False
+    has_fault = record.failed_at is not None or state.collecting_incident
+    if has_fault or record.saving:
         return False
     # `order.common` is set while the nodes negotiate a step at which to stop or save.
     if wanted_ending(state) is not None or (state.order is not None and state.order.common is not None):

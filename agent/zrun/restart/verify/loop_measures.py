@@ -16,9 +16,9 @@ from zrun.watch.objects.global_states import device_generators, numpy_random
 from zrun.watch.objects.shards import local_of
 from zrun.watch.pytorch.backward_loss import latest_loss, used_scalers
 
-_SAMPLED_PARAMETERS: Final = 16
+_MAX_SUMMED_PARAMETERS: Final = 16
 """At most this many evenly spaced parameters go into the sum of `measure_rates_and_weights`."""
-_SAMPLED_OF_STATE: Final = 3
+_MAX_INDIVIDUAL_PARAMETERS: Final = 3
 """At most this many parameters are measured by `measure_state`. Of 12, those are numbers 0, 5 and 10."""
 
 
@@ -70,7 +70,7 @@ def _choose(tensors: list[Any]) -> dict[str, Any]:
     nonempty = [tensor for tensor in tensors if live_objects.local_part(tensor).numel()]
     return {
         f"{index} of {len(nonempty)} {tuple(live_objects.local_part(nonempty[index]).shape)}": nonempty[index]
-        for index in range(0, len(nonempty), len(nonempty) // _SAMPLED_OF_STATE + 1)
+        for index in range(0, len(nonempty), len(nonempty) // _MAX_INDIVIDUAL_PARAMETERS + 1)
     }
 
 
@@ -96,7 +96,7 @@ def measure_rates_and_weights(optimizer: Any) -> dict[Part, dict[str, Any]]:
     parameters = [local_of(parameter.detach()) for group in groups for parameter in group["params"]]
     dense = [
         parameter
-        for parameter in parameters[:: len(parameters) // _SAMPLED_PARAMETERS + 1]
+        for parameter in parameters[:: len(parameters) // _MAX_SUMMED_PARAMETERS + 1]
         if digests.is_dense(parameter)
     ]
     # `torch.stack` needs all sums on one device, so parameters on any other are not verified.

@@ -39,9 +39,9 @@ class FrozenWriter:
         self._rank = rank
         self.paths_by_content_id: dict[str, Path] = {}
         self.failure_reason = ""
-        self._batches = 0
-        self._writing = BackgroundTask("zrun-frozen")
-        self._rest = BackgroundTask("zrun-frozen-rest")
+        self._batch_count = 0
+        self._file_task = BackgroundTask("zrun-frozen")
+        self._write_rest_task = BackgroundTask("zrun-frozen-rest")
         self._cancelled = threading.Event()
         self._copying = threading.Lock()
         """Held while the thread of `write_rest` reads tensors, so that `cancel` can wait for it."""
@@ -49,7 +49,9 @@ class FrozenWriter:
     @property
     def is_idle(self) -> bool:
         """Whether it can take another batch, which it never can after a failure or `cancel`."""
-        return not (self._writing.busy or self._rest.busy or self.failure_reason or self._cancelled.is_set())
+        return not (
+            self._file_task.busy or self._write_rest_task.busy or self.failure_reason or self._cancelled.is_set()
+        )
 
     def write_batch(self, shards: Sequence[tuple[FrozenShard, torch.Tensor]]) -> list[FrozenShard]:
         """Start writing the smallest of these shards, as many as fit in a batch, but at least one.
@@ -57,7 +59,7 @@ class FrozenWriter:
         Return those of the batch that no longer match their content id. They were not frozen, and are not written.
         """
         batch: list[tuple[FrozenShard, torch.Tensor]] = []
-        room = _BATCH_BYTES if self._batches else _FIRST_BATCH_BYTES
+        room = _BATCH_BYTES if self._batch_count else _FIRST_BATCH_BYTES
         for shard, tensor in sorted(shards, key=lambda pair: pair[0].bytes):
             room -= shard.bytes
             if batch and room < 0:
@@ -73,8 +75,8 @@ class FrozenWriter:
                 changed.append(shard)
 
         if copies:
-            self._batches += 1
-            self._writing.start(lambda: self._write(copies))
+            self._batch_count += 1
+            self._file_task.start(lambda: self._write(copies))
         return changed
 
     def write_rest(self, shards: Callable[[], Sequence[tuple[FrozenShard, torch.Tensor]]]) -> None:
@@ -84,7 +86,7 @@ class FrozenWriter:
             unwritten = shards()
             try:
                 # Each round waits for the previous file, and starts the next. A shard that has changed is given up.
-                while self._writing.wait() and unwritten and not self.failure_reason:
+                while self._file_task.wait() and unwritten and not self.failure_reason:
                     with self._copying:
                         if self._cancelled.is_set():
                             return
@@ -94,12 +96,12 @@ class FrozenWriter:
             except Exception as error:
                 self.failure_reason = f"{type(error).__name__}: {error}"
 
-        if not self._rest.busy:
-            self._rest.start(write_all)
+        if not self._write_rest_task.busy:
+            self._write_rest_task.start(write_all)
 
     def wait(self, within_s: float | None = None) -> bool:
         """Wait for the writes that were started, and return whether they have ended."""
-        return self._rest.wait(within_s) and self._writing.wait(within_s)
+        return self._write_rest_task.wait(within_s) and self._file_task.wait(within_s)
 
     def cancel(self) -> None:
         """Give up the file in progress, and start no other."""
@@ -123,7 +125,7 @@ class FrozenWriter:
 
         try:
             # Only the first batch creates the folder. If it is missing later, it was deleted to free space.
-            if self._batches == 1:
+            if self._batch_count == 1:
                 make_shared_folder(self._folder)
                 fsync_folder(self._folder.parent)
                 self._remove_unfinished()

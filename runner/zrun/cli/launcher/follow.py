@@ -264,14 +264,11 @@ class Viewer:
         Slurm announces its time limit with one of the WARNINGS, such as SIGUSR1. A script that is a task of srun gets
         that signal, if it has a handler for it. It then gets the following SIGTERM too, for which it may be waiting.
         """
-        if self.srun_task_signals is not None and number == signal.SIGTERM:
-            self.srun_task_signals.pass_on_term()
-        if (
-            self.srun_task_signals is not None
-            and number in WARNINGS
-            and self._stopper.pass_on_warning(number, self.srun_task_signals)
-        ):
-            return None
+        if self.srun_task_signals is not None:
+            if number == signal.SIGTERM:
+                self.srun_task_signals.pass_on_term()
+            if number in WARNINGS and self._stopper.pass_on_warning(number, self.srun_task_signals):
+                return None
 
         hung_up = number == signal.SIGHUP and number not in self.passed_signals
         if hung_up and not self._may_detach():

@@ -41,11 +41,12 @@ class Scheduler:
     def __init__(self, cluster: ClusterState, *, counted: bool) -> None:
         self._cluster = cluster
         self.is_multi_job = counted
-        self._due = self._running = False
-        self._rest_until = 0.0
+        self._is_outdated = False
+        self._is_allocating = False
+        self._paused_until = 0.0
 
     def mark_outdated(self) -> None:
-        self._due = True
+        self._is_outdated = True
 
     def allocation_rounds(self) -> Generator[dict[str, JobAllocation], None, None]:
         """Yield allocations by job until nothing changes.
@@ -54,29 +55,29 @@ class Scheduler:
         """
         began = time.monotonic()
         # Applying an allocation can lead to a nested call, whose work the outer call's next round does.
-        if self._running or not self._due or began < self._rest_until:
+        if self._is_allocating or not self._is_outdated or began < self._paused_until:
             return
 
-        self._running = True
+        self._is_allocating = True
         try:
             for _ in range(MAX_ROUNDS):
-                if not self._due:
+                if not self._is_outdated:
                     break
-                self._due = False
+                self._is_outdated = False
                 # Restarting jobs go first: their nodes hold their caches and snapshots.
                 jobs = sorted(
                     self._cluster.unfinished_jobs.values(), key=lambda job: job.state.stage is not Stage.RETRYING
                 )
-                claims = [self._claim(job) for job in jobs]
-                if any(_needs_allocation(claim) for claim in claims):
-                    yield allocate(self._capacities(), [*self._finished_claims(), *claims])
+                requests = [self._request_of(job) for job in jobs]
+                if any(_needs_allocation(request) for request in requests):
+                    yield allocate(self._capacities(), [*self._requests_of_finished_jobs(), *requests])
         finally:
-            self._running = False
+            self._is_allocating = False
             now = time.monotonic()
             is_large = len(self._cluster.node_table.nodes) > LARGE_CLUSTER_NODES
-            self._rest_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
+            self._paused_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
-    def _claim(self, job: JobRecord) -> ResourceRequest:
+    def _request_of(self, job: JobRecord) -> ResourceRequest:
         """Describe what the job has and wants."""
         spec = job.spec
         state = job.state
@@ -92,12 +93,12 @@ class Scheduler:
             nodes_in_use=nodes_in_use,  # it keeps these, because it may have processes there
             offered_nodes=job.allocated_nodes,
             spares=max(spec.placement.spares, replacements_wanted(state)),
-            exclusion_reason=lambda node: self._unwanted(job, node),
+            exclusion_reason=lambda node: self._exclusion_reason(job, node),
             # A stuck node has a process that cannot be killed.
             nodes_to_replace=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
         )
 
-    def _unwanted(self, job: JobRecord, node: str) -> str:
+    def _exclusion_reason(self, job: JobRecord, node: str) -> str:
         """Return why this job cannot use the node, or an empty string."""
         node_entry = self._cluster.node_table.nodes[node]
         member = job.state.nodes.get(node)
@@ -116,8 +117,8 @@ class Scheduler:
             return quarantine_reason
         return check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
 
-    def _finished_claims(self) -> list[ResourceRequest]:
-        """Return claims for finished jobs that still have processes on some node."""
+    def _requests_of_finished_jobs(self) -> list[ResourceRequest]:
+        """Return requests for finished jobs that still have processes on some node."""
         cluster = self._cluster
         nodes_by_job: dict[str, dict[str, Devices]] = {}
         for name, node_entry in cluster.node_table.nodes.items():
@@ -128,7 +129,7 @@ class Scheduler:
                 if is_finished and job_report.doing not in DEAD:
                     nodes_by_job.setdefault(job, {})[name] = cluster.jobs[job].allocated_nodes.get(name)
 
-        # Such a claim asks for 0 to 0 nodes. It only keeps other jobs off the resources that are still in use.
+        # Such a request asks for 0 to 0 nodes. It only keeps other jobs off the resources that are still in use.
         return [
             ResourceRequest(job, cluster.jobs[job].spec.resources, 0, 0, is_waiting_for_nodes=False, nodes_in_use=nodes)
             for job, nodes in nodes_by_job.items()
@@ -170,17 +171,17 @@ class Scheduler:
         )
 
 
-def _needs_allocation(claim: ResourceRequest) -> bool:
+def _needs_allocation(request: ResourceRequest) -> bool:
     """Return whether the job can use more nodes, or occupies one that is not allocated to it.
 
     A job occupies an unallocated node when a lost node comes back and reports its old attempt. The node must then be
     allocated again, or the job would never learn that those workers are gone.
     """
-    wanted = claim.max_nodes + claim.spares + len(claim.nodes_to_replace)
+    wanted = request.max_nodes + request.spares + len(request.nodes_to_replace)
     return (
-        claim.is_waiting_for_nodes
-        or len(claim.nodes_in_use) < wanted
-        or not claim.nodes_in_use.keys() <= claim.offered_nodes.keys()
+        request.is_waiting_for_nodes
+        or len(request.nodes_in_use) < wanted
+        or not request.nodes_in_use.keys() <= request.offered_nodes.keys()
     )
 
 

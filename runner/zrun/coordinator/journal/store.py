@@ -36,7 +36,7 @@ TABLES: Final = {
 }
 """A saved state is that of a job after event `n`. It replaces the earlier events in a replay. `shape` is its schema."""
 _SQLITE_TYPES: Final = {"number": "INTEGER", "bytes": "BLOB"}
-_UNCOVERED_EVENTS: Final = (
+_EVENTS_TO_REPLAY: Final = (
     "SELECT events.n, events.job, at, wall, event FROM events LEFT JOIN snapshots ON snapshots.job = events.job "
     "WHERE snapshots.n IS NULL OR events.n > snapshots.n ORDER BY events.n"
 )
@@ -98,7 +98,7 @@ class Store(ABC):
     def rows(self) -> Iterator[EventRow]:
         """Yield the events in order, except those covered by a saved state."""
         with self._reading() as connection:
-            yield from map(EventRow._make, connection.execute(_UNCOVERED_EVENTS))
+            yield from map(EventRow._make, connection.execute(_EVENTS_TO_REPLAY))
 
     def read_event_stats(self) -> tuple[int, int, float]:
         """Return the newest event's number `n`, the count of all events, and the newest event's time `at`."""

@@ -108,7 +108,7 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
         if callback is None:
             return around(original, *args, **kwargs)
         try:
-            return around(_visible(original, callback), *args, **kwargs)
+            return around(_with_dynamo_on(original, callback), *args, **kwargs)
         finally:
             _swap_callback(callback)
 
@@ -170,7 +170,7 @@ def wrap_with_observer(original: Callable[..., Any], observer: Observer, guard: 
     return hooked
 
 
-def _visible(original: Callable[..., Any], callback: object) -> Callable[..., Any]:
+def _with_dynamo_on(original: Callable[..., Any], callback: object) -> Callable[..., Any]:
     """Return a function that turns Dynamo on again for the duration of a call to `original`."""
 
     @functools.wraps(original)

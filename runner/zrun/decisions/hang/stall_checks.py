@@ -221,7 +221,8 @@ def _check_slow(context: CheckContext, diagnosis: Diagnosis, limit: Limit, rank_
     # A wait for an evaluation or a profile that has just ended says nothing about the step.
     waited_for_step = min(waited, *(observed.row.phase_age_s for observed in culprits))
     is_long = waited_for_step >= max(SLOW_S, _SLOW_FACTOR * limit.seconds)
-    if diagnosis.kind not in {"not-arrived", "behind"} or not in_steps or not is_long:
+    culprits_are_late = diagnosis.kind in {"not-arrived", "behind"}
+    if not (culprits_are_late and in_steps and is_long):
         return None
 
     late = format_ranks_with(

@@ -97,11 +97,9 @@ class Match:
             return f"another content of {', '.join(self.other_contents[:MOST_NAMED])}"
         if self.other_arguments:
             return "other arguments"
-        return (
-            f"other values of {', '.join(self.changed_variables[:MOST_NAMED])}"
-            if self.changed_variables
-            else "another release"
-        )
+        if self.changed_variables:
+            return f"other values of {', '.join(self.changed_variables[:MOST_NAMED])}"
+        return "another release"
 
 
 class Relation(Enum):

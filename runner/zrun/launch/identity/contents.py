@@ -18,8 +18,8 @@ from typing import Final
 from zrun.core.host import procfs
 from zrun.launch.identity.values import digest
 
-_LARGEST_TEXT: Final = 1 << 20
-_BLOCK: Final = 1 << 18
+_MAX_TEXT_BYTES: Final = 1 << 20
+_BLOCK_BYTES: Final = 1 << 18
 _MOST_BLOCKS: Final = 256
 """About this many evenly spread blocks are read of a huge file, such as a model. A change between them is missed."""
 _MOST_FILES: Final = 200
@@ -29,12 +29,12 @@ _MOST_FILES: Final = 200
 def of_file(path: Path, without_ports: Callable[[str], str]) -> str:
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
-        if size <= _LARGEST_TEXT:
+        if size <= _MAX_TEXT_BYTES:
             return digest(without_ports(file.read().decode("latin-1")))
 
         hashed = hashlib.sha256()
-        for start in range(0, size, max(_BLOCK, size // _MOST_BLOCKS)):
-            hashed.update(os.pread(file.fileno(), _BLOCK, start))
+        for start in range(0, size, max(_BLOCK_BYTES, size // _MOST_BLOCKS)):
+            hashed.update(os.pread(file.fileno(), _BLOCK_BYTES, start))
     return digest([size, hashed.hexdigest()])
 
 
@@ -43,7 +43,7 @@ def of_folder(path: Path, without_ports: Callable[[str], str]) -> str:
     entries: list[tuple[str, int | str]] = []
     for file in islice(_files_below(path), _MOST_FILES):
         size = file.stat().st_size
-        entries.append((str(file.relative_to(path)), size if size > _BLOCK else of_file(file, without_ports)))
+        entries.append((str(file.relative_to(path)), size if size > _BLOCK_BYTES else of_file(file, without_ports)))
     return digest(entries)
 
 

@@ -33,7 +33,7 @@ def hook(hooks: Patches) -> None:
     def launch(original: Callable[..., Any], launcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         with Guard("the take-over of this launch", warn):
             # The folder exists only below a command that zrun runs. Ranks are added once, even with a second `fit`.
-            if (folder := CommandFolder.from_env()) and not has_added_ranks() and _needs_ranks(launcher):
+            if (folder := CommandFolder.from_env()) and not has_added_ranks() and _needs_more_ranks(launcher):
                 if obstacle := _find_obstacle(launcher, folder):
                     _start_again(launcher, obstacle)  # does not return
                 accepted_launchers.append(launcher)
@@ -53,7 +53,7 @@ def has_added_ranks() -> bool:
     return any(ranks.were_added for ranks in own_ranks)
 
 
-def _needs_ranks(launcher: Any) -> bool:
+def _needs_more_ranks(launcher: Any) -> bool:
     """Whether the script wants more ranks than there are, and this process is the only one on its node."""
     cluster = launcher.cluster_environment
     world_size = launcher.num_processes * launcher.num_nodes

@@ -48,9 +48,8 @@ def _step_before_failure(job: Job, failed_attempt: AttemptRecord) -> int | None:
     if failed_attempt.end_unseen or last_trained.end_unseen:
         return None
     # The steps of `last_trained` count as lost only if it ended with an incident, and not in a clean stop.
-    return max(
-        failed_attempt.highest_completed_step, last_trained.highest_completed_step if last_trained.incident else 0
-    )
+    earlier_step = last_trained.highest_completed_step if last_trained.incident else 0
+    return max(failed_attempt.highest_completed_step, earlier_step)
 
 
 def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:

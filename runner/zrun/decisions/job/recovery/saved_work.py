@@ -19,7 +19,8 @@ def describe_final_save(job: Job, attempt: AttemptRecord) -> str:
     ]
     late_nodes = [node.name for node in members(job) if node.attempt != attempt.number or node.stopped_at is None]
     failed_saves = [failure for failure in job.save_failures if failure["attempt"] == attempt.number]
-    if stop_steps and not late_nodes and not any(failure["step"] >= min(stop_steps) for failure in failed_saves):
+    have_all_stopped = bool(stop_steps) and not late_nodes
+    if have_all_stopped and not any(failure["step"] >= min(stop_steps) for failure in failed_saves):
         return f"all ranks stopped after step {min(stop_steps)} and saved it"
 
     saves = describe_saves(job)
