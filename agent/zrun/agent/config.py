@@ -38,6 +38,7 @@ class AgentConfig:
     referral_address: tuple[str, int] | None = None
     """The host and port on which, between attempts, the agent tells joining nodes where the coordinator is."""
     shim_starter: ShimStarter = start_shim
+    """Starts a job's shim, the process that starts its ranks and holds their snapshots."""
 
     def address(self) -> str:
         """Return the coordinator's address. Raises OSError or ValueError while it is unknown."""

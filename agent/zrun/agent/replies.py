@@ -21,12 +21,14 @@ from zrun.wire.report import Examined, Secrets, Up
 class Replies:
     """Collects the answers until the agent `take`s them for its next report.
 
-    `jobs` is the agent's own table of jobs. `changed` asks for a report to be sent soon.
+    `jobs` is the agent's own table of jobs. An `Up` is any message from an agent to the coordinator.
     """
 
-    def __init__(self, jobs: Mapping[str, JobRunner], changed: Callable[[], None], log: FilteringBoundLogger) -> None:
+    def __init__(
+        self, jobs: Mapping[str, JobRunner], request_report: Callable[[], None], log: FilteringBoundLogger
+    ) -> None:
         self._jobs = jobs
-        self._changed = changed
+        self._changed = request_report
         self._log = log
         self._unsent: list[Up] = []
         self.node_checks: dict[asyncio.Task[None], str] = {}
@@ -41,17 +43,17 @@ class Replies:
         self._unsent.append(Profiled(job, profile))
         self._changed()
 
-    def send_secrets(self, name: str) -> None:
-        if name in self._jobs:
-            text, raw = env.split_binary(self._jobs[name].config.secrets)
-            self._unsent.append(Secrets(name, text, raw))
+    def send_secrets(self, job_id: str) -> None:
+        if job_id in self._jobs:
+            text_secrets, binary_secrets = env.split_binary(self._jobs[job_id].config.secrets)
+            self._unsent.append(Secrets(job_id, text_secrets, binary_secrets))
             self._changed()
 
     async def probe(self, request: Examine) -> None:
         """Probe the node for `zrun doctor`, in a thread so that heartbeats continue."""
         python = request.python or default_python()
-        place = request.workdir or str(Path.cwd())
-        facts = await asyncio.to_thread(probe_node, python, place, request.folder)
+        workdir = request.workdir or str(Path.cwd())
+        facts = await asyncio.to_thread(probe_node, python, workdir, request.folder)
         self._unsent.append(Examined(request.number, facts, time.time()))
         self._changed()
 
@@ -79,6 +81,7 @@ class Replies:
 
     def cancel_obsolete_checks(self) -> None:
         """Free the GPUs if a check's job has ended or restarted without waiting for it."""
-        for task, name in self.node_checks.items():
-            if name and not task.cancelling() and (name not in self._jobs or not self._jobs[name].idle):
+        for task, job_id in self.node_checks.items():
+            # A check that belongs to no job always runs to its end.
+            if job_id and not task.cancelling() and (job_id not in self._jobs or not self._jobs[job_id].idle):
                 task.cancel()

@@ -28,7 +28,7 @@ _ENTRIES_ATTRIBUTE = "_new_cache_artifacts"
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """Wrap Inductor's entry point. torch 2.6 has no bundles."""
+    """Wrap Inductor's entry point. Nothing is shared without a run directory, or by torch 2.6, which cannot."""
     run_dir = env.get(env.RUN_DIR)
     local_rank = env.get("LOCAL_RANK", "0")
     if not run_dir or not hasattr(torch.compiler, "save_cache_artifacts"):
@@ -67,16 +67,16 @@ class Bundle:
         # torch unpickles the entries, so `open_own` must refuse a file of another user.
         with os.fdopen(open_own(self._path), "rb") as file:
             digest = file.read(_DIGEST_BYTES)
-            if not _marker(digest).exists():
+            if not _marker(digest).exists():  # the local cache does not have these entries yet
                 data = file.read()
                 if hashlib.sha256(data).digest() != digest:
-                    return  # the next save replaces it
+                    return  # the file is damaged, so this rank compiles anew, and the next save replaces it
                 torch.compiler.load_cache_artifacts(data)
                 _marker(digest).touch()
         self._stored_bytes = self._path.stat().st_size - _DIGEST_BYTES
 
     def save_if_changed(self, at_boundary: bool) -> None:
-        """`at_boundary`: a step or phase has ended, so the training thread is not compiling."""
+        """Count down at each boundary, the end of a step or phase, and save at 0. Nothing is being compiled there."""
         if not at_boundary or not self._countdown:
             return
         self._countdown -= 1

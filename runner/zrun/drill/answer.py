@@ -17,7 +17,7 @@ class Resume(StrEnum):
     EXACT = "exact"
     WRONG = "wrong"
     NONDETERMINISTIC = "nondeterministic"
-    """The script differs from itself, and in nothing else after a resume."""
+    """Two runs of the script differ even without a fault, and a resume adds no other kind of difference."""
     STARTED_OVER = "started over"
     UNKNOWN = "unknown"
     """There was no restart, the run did not get to its end, or not all weights were compared."""
@@ -39,17 +39,19 @@ def _blame(compared: Comparison, control: Comparison | None) -> Answer:
     samples still do.
     """
     # The first attempt has not resumed from a fault, so it can differ only by chance.
-    by_chance = [difference for difference in compared.differences if difference.attempt == 1]
-    by_chance += control.differences if control is not None else ()
-    varying = {difference.what for difference in by_chance}
-    if varying & {LOSSES, WEIGHTS}:  # each changes the other
-        varying |= {LOSSES, WEIGHTS}
+    chance_differences = [difference for difference in compared.differences if difference.attempt == 1]
+    chance_differences += control.differences if control is not None else ()
+    varying_aspects = {difference.what for difference in chance_differences}
+    if varying_aspects & {LOSSES, WEIGHTS}:  # each changes the other
+        varying_aspects |= {LOSSES, WEIGHTS}
 
-    wrong = next((difference for difference in compared.differences if difference.what not in varying), None)
-    first_by_chance = min(by_chance, key=lambda difference: difference.step, default=None)
-    if wrong is not None:
-        return Answer(Resume.WRONG, wrong, first_by_chance)
-    return Answer(Resume.NONDETERMINISTIC if by_chance else Resume.UNKNOWN, None, first_by_chance)
+    resume_difference = next(
+        (difference for difference in compared.differences if difference.what not in varying_aspects), None
+    )
+    first_by_chance = min(chance_differences, key=lambda difference: difference.step, default=None)
+    if resume_difference is not None:
+        return Answer(Resume.WRONG, resume_difference, first_by_chance)
+    return Answer(Resume.NONDETERMINISTIC if chance_differences else Resume.UNKNOWN, None, first_by_chance)
 
 
 def judge_resume(
@@ -83,6 +85,7 @@ def judge_resume(
     if not any(map(disturbed.resumed_at, restarts)):
         return Answer(Resume.STARTED_OVER)
 
+    # No difference was found, but that proves an exact resume only if all weights were compared.
     has_all_weights = compared.outcome_by_aspect[WEIGHTS] == EQUAL and not any(
         gap.startswith(WEIGHTS) for gap in compared.coverage_gaps
     )

@@ -59,14 +59,15 @@ def copy(source: Path, target: Path) -> None:
 
 
 def copy_unless_huge(source: Path, target: Path) -> None:
+    """Copy a file of up to MOST_BYTES. For a larger one, do nothing, so that `target` is not created."""
     if source.stat().st_size <= MOST_BYTES:
         copy(source, target)
 
 
 def copy_attributes(source: Path, target: Path) -> None:
     original = source.lstat()
-    # Set the group and the owner in separate calls. A -1 leaves the other unchanged.
-    for owner, group in ((-1, original.st_gid), (original.st_uid, -1)):  # a user may be permitted to set only the group
+    # A user may be permitted to set only the group, so set it apart from the owner. A -1 leaves that id unchanged.
+    for owner, group in ((-1, original.st_gid), (original.st_uid, -1)):
         with suppress(OSError):
             os.chown(target, owner, group, follow_symlinks=False)
     shutil.copystat(source, target, follow_symlinks=False)
@@ -95,15 +96,18 @@ def write_back(source: Path, target: Path) -> None:
     """Give `target` the content and modification time of `source`, by writing the differing blocks in place."""
     original = source.stat()
     if not has_same_content(source, target):
-        with source.open("rb") as old, os.fdopen(os.open(target, os.O_RDWR | os.O_NOFOLLOW), "r+b") as file:
-            while block := old.read(_BLOCK):
-                start = file.tell()
-                if file.read(len(block)) != block:
-                    file.seek(start)
-                    file.write(block)
-            file.truncate()
-            file.flush()
-            os.fsync(file.fileno())
+        with (
+            source.open("rb") as source_file,
+            os.fdopen(os.open(target, os.O_RDWR | os.O_NOFOLLOW), "r+b") as target_file,
+        ):
+            while block := source_file.read(_BLOCK):
+                start = target_file.tell()
+                if target_file.read(len(block)) != block:
+                    target_file.seek(start)
+                    target_file.write(block)
+            target_file.truncate()
+            target_file.flush()
+            os.fsync(target_file.fileno())
 
     current = target.stat()
     if current.st_mtime_ns != original.st_mtime_ns:

@@ -42,7 +42,7 @@ class StoredRun:
 
     @property
     def occupying_slurm_status(self) -> Standing | None:
-        """The state of another Slurm job that holds the run. Only a job file's launch looks that up."""
+        """The state of another Slurm job that holds the run. Only the subclass in job_file.py looks that up."""
         return None
 
     @property
@@ -70,6 +70,7 @@ class StoredRun:
 
     @property
     def lists_checkpoints(self) -> bool:
+        """Whether the run's final report names any checkpoint."""
         return bool(read_verdict(self.folder)["checkpoints"])
 
     @property
@@ -105,5 +106,4 @@ class StoredRun:
 
     @property
     def deleted_output_folders(self) -> list[str]:
-        """The run's output folders that are gone."""
         return []

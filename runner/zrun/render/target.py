@@ -24,13 +24,13 @@ class RenderRequest:
     file: Path
     """The job file, absolute."""
     zrun_command: str
-    """The zrun command of this installation, absolute where it is known."""
+    """The path of this installation's `zrun`, absolute where it is known."""
     forwarded_options: tuple[str, ...] = ()
     """Options to forward to `zrun launch`, such as --set and -e."""
     arguments: tuple[str, ...] = ()
     """More arguments for the script."""
     scheduler_options: tuple[str, ...] = ()
-    """Scheduler options, given after `--`."""
+    """What the user has given after `--`, such as `--partition=gpu`."""
     text: str = ""
     """The job file's content, which a batch script carries."""
     variables: Mapping[str, str] = field(default_factory=dict)
@@ -51,9 +51,9 @@ class RenderResult:
 
 def unmounted_checkpoints(spec: JobSpec, mounts: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each of the job's checkpoint paths that lies outside a container's mounts, with its purpose."""
-    for path, what in (
+    for path, purpose in (
         (spec.checkpoint.dir, "where checkpoints go"),
         (spec.checkpoint.resume, "the checkpoint to resume from"),
     ):
         if path.startswith("/") and not any(Path(path).is_relative_to(str(mount)) for mount in mounts):
-            yield path, what
+            yield path, purpose

@@ -1,6 +1,6 @@
 """Decides how much host memory zrun may hold for a job on one node. Training always comes first.
 
-zrun has four *uses* for memory, which `Use` lists by their value. The *pool* is the memory that would be free if zrun
+zrun has four *uses* for memory, which `Use` lists by importance. The *pool* is the memory that would be free if zrun
 held nothing, and the *reserve* must always stay free. Two thresholds apply to zrun's total, and each use gets what the
 more valuable uses leave of them:
 
@@ -111,14 +111,14 @@ class _MemoryRoom:
     negligible: int
 
     kept: int = 0
-    """What the uses so far hold now."""
+    """What the uses that `allot` has already served hold now."""
     planned: int = 0
     """What they are expected to grow to."""
     lasting: int = 0
     """The part of `planned` that outlives the ranks."""
 
     def is_too_much(self, held: int, stuck_bytes: int) -> bool:
-        """Whether the next use holds more than it may keep. The `stuck_bytes` that others fail to free are lost."""
+        """Whether the next use holds more than it may keep. `stuck_bytes` is what other uses fail to free."""
         return held > max(self.negligible, _keepable(self.pool - stuck_bytes, self.reserve) - self.kept)
 
     def blocks_setup(self, use: Use, held: int) -> bool:
@@ -210,8 +210,8 @@ class MemoryBudget:
         if given_up and not why:  # there is no shortage, so `blocks_setup` was the cause
             why = f"a restart needs {setup_peak >> 20} MiB of host memory for the script's set-up"
 
-        for_state = max(self._save_bytes, reading.nodes * room.left_for_save())
-        return Limits(allowed, tuple(given_up), why if given_up else "", room.negligible, for_state)
+        max_save_bytes = max(self._save_bytes, reading.nodes * room.left_for_save())
+        return Limits(allowed, tuple(given_up), why if given_up else "", room.negligible, max_save_bytes)
 
     def _measure_room(self, reading: Reading, setup_peak: int, now: float) -> _MemoryRoom:
         pool = reading.free // reading.nodes + sum(reading.held.values())

@@ -36,8 +36,8 @@ class MirrorPace:
     slow, and `missing_reason` then gives the reason. All times are monotonic.
 
     A *sync* looks for a new snapshot on the neighbour, at `sync_at`. It calls `copy_began` if there is one, and ends
-    with `record_sync`, `failed`, `was_too_slow` or `lacked_memory`. Meanwhile the agent's loop calls `observe`, and passes
-    `wait_s` on to the ranks.
+    with `record_sync`, `failed`, `was_too_slow` or `lacked_memory`. Meanwhile the agent's loop calls `observe`, and
+    passes `wait_s` on to the ranks.
     """
 
     def __init__(self) -> None:
@@ -61,6 +61,7 @@ class MirrorPace:
             self._local_steps.append(local_step)
             self._snapshot_at = now
 
+        # No mirror is missing while there is no snapshot yet, or while the mirror's step is still held.
         if not self._local_steps or self._mirrored_step in self._local_steps:
             self._missing_since = None
         elif self._missing_since is None:
@@ -104,8 +105,8 @@ class MirrorPace:
         if self._copying_since is not None:
             copy_s = now - self._copying_since
             if copy_s > _LONGEST_COPY_S:
-                return 0.0
-            return max(copy_s, _SYNC_INTERVAL_S)  # the rest will be at least this long
+                return 0.0  # the copy is too slow to wait for
+            return max(copy_s, _SYNC_INTERVAL_S)  # afterwards, the link will rest for at least this long
         if self._failure or not self._local_steps:
             return 0.0
 

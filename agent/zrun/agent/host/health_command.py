@@ -13,15 +13,15 @@ TIMEOUT_S: Final = 60.0
 
 async def run_health_command(command: str) -> str:
     """Return the problem that the shell command reports by failing, or an empty string. Raises OSError."""
-    detail = ""
+    last_line_suffix = ""
     try:
         async with child_process(["sh", "-c", command]) as child, asyncio.timeout(TIMEOUT_S):
             async for line in output_lines(child):
-                detail = f": {line[:200]}"
+                last_line_suffix = f": {line[:200]}"
             code = await child.wait()
     except TimeoutError:
         return f"the health command did not finish within {TIMEOUT_S:g} s"
-    return f"the health command exited with code {code}{detail}" if code else ""
+    return f"the health command exited with code {code}{last_line_suffix}" if code else ""
 
 
 class HealthCommand:
@@ -40,11 +40,12 @@ class HealthCommand:
         self._due.set()
 
     async def run(self) -> None:
-        """Run until cancelled. The first message is kept, because every change of it would be journaled."""
+        """Run until cancelled, or return at once if the site has no command."""
         while self._command:
             self._due.clear()
             with contextlib.suppress(OSError):  # a failed fork says nothing about the hardware
                 problem = await run_health_command(self._command)
+                # While the node stays unhealthy, keep the first message, because every change would be journaled.
                 if bool(problem) != bool(self.problem):
                     self.problem = problem
                     self._changed()

@@ -42,15 +42,15 @@ class EncodedChunk:
 def _encode_text(data: bytes, text: str, head: str) -> EncodedChunk:
     """Encode plain text lines. `data` is `text` in UTF-8."""
     levels = levels_of(data, text)
-    message = msgspec.json.encode(text[:-1].replace("\n", SEPARATOR))
+    escaped_chunk = msgspec.json.encode(text[:-1].replace("\n", SEPARATOR))
     if isinstance(levels, list):
-        escaped_lines = message.decode()[1:-1].split(SEPARATOR)  # without the quotes around the whole
+        escaped_lines = escaped_chunk.decode()[1:-1].split(SEPARATOR)  # without the quotes around the whole
         lines = [f'{head}{level}","msg":"{line}"}}\n' for level, line in zip(levels, escaped_lines, strict=True)]
         return EncodedChunk("".join(lines).encode(), text, levels)
 
     # All lines have one level, so each separator can become the end of one JSON line and the start of the next.
     line_start = f'{head}{levels}","msg":'.encode()
-    body = message.replace(SEPARATOR.encode(), b'"}\n%b"' % line_start)
+    body = escaped_chunk.replace(SEPARATOR.encode(), b'"}\n%b"' % line_start)
     return EncodedChunk(b"".join((line_start, body, b"}\n")), text, levels)
 
 
@@ -75,7 +75,8 @@ class LineEncoder:
     def encode_chunk(
         self, data: bytes, at: float, step: int | None, batch: str | None, redactor: Redactor
     ) -> EncodedChunk | None:
-        """Encode complete lines without markers in bulk. Return None if they must be handled one by one."""
+        """Encode complete lines of one step in bulk. Return None if they must be handled one by one."""
+        # A SEPARATOR in the text would be taken for a newline, and a JSON line must be parsed for its fields.
         if SEPARATOR.encode() in data or (b"{" in data and _JSON_LINE.search(b"\n" + data)):
             return None
         # A line may end with several carriage returns. The test for a single byte is only a fast way to rule them out.

@@ -41,7 +41,6 @@ class LineSplitter:
         self.step = step
         self.batch = batch
         self.is_truncating_line = False
-        """Whether the rest of an overlong line is being dropped."""
 
     @property
     def state(self) -> tuple[int | None, str | None, bool]:
@@ -66,8 +65,8 @@ class LineSplitter:
         are no later than the next marker's and no earlier than `newest`, the previous line's.
         """
         block = _start_block(newest, at)
-        for begin, end, printed_by in self._stretches(data):
-            block.newest = max(block.newest, min(at, printed_by))
+        for begin, end, latest_timestamp in self._stretches(data):
+            block.newest = max(block.newest, min(at, latest_timestamp))
             stretch = data[begin:end] if end - begin < len(data) else data
             is_single_line = self.is_truncating_line or _MARKER_BYTE in stretch or not stretch.endswith(b"\n")
             if not is_single_line:
@@ -104,11 +103,11 @@ class LineSplitter:
 
             line_start = data.rfind(b"\n", offset, mark_start) + 1 or offset
             mark = mark_at(data, mark_start)
-            printed_by = mark.at if mark is not None else math.inf
+            latest_timestamp = mark.at if mark is not None else math.inf
             if line_start > offset:
-                yield offset, line_start, printed_by
+                yield offset, line_start, latest_timestamp
             offset = data.find(b"\n", mark_start) + 1 or len(data)
-            yield line_start, offset, printed_by
+            yield line_start, offset, latest_timestamp
 
     # Many lines at a time
 
@@ -121,6 +120,7 @@ class LineSplitter:
             begin = end
             if self._try_bulk(chunk, redactor, block):
                 continue
+            # A line of the chunk needs care, as for a secret or JSON. Try smaller chunks, and finally single lines.
             if size > _SMALL_CHUNK_BYTES:
                 self._convert_lines(chunk, redactor, block, _SMALL_CHUNK_BYTES)
                 continue
@@ -223,5 +223,9 @@ def _redact_fields(fields: str, redactor: Redactor) -> str | None:
 
 def _redact_truncated(redactor: Redactor, text: str) -> str:
     """Redact a line that may end in the middle of a secret. zrun's note about the cut is kept out of that search."""
-    at = text.rfind(_CUT_BEGIN)
-    return redactor.redact_truncated(text) if at < 0 else redactor.redact_truncated(text[:at]) + text[at:]
+    note_start = text.rfind(_CUT_BEGIN)
+    return (
+        redactor.redact_truncated(text)
+        if note_start < 0
+        else redactor.redact_truncated(text[:note_start]) + text[note_start:]
+    )

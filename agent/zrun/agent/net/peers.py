@@ -1,8 +1,8 @@
 """Authenticated UDP pings between the agents of an attempt, on one port per agent.
 
-A ping carries a fresh nonce. The reply echoes it with the time since that agent's last contact with the coordinator.
-Both carry an HMAC under the attempt's key, which prevents forgery and replay. UDP suits this because lost pings are
-simply repeated and a dead node leaves no connection behind.
+A ping carries a fresh nonce. The reply echoes it with the *age*: the time since that agent's last contact with the
+coordinator. Both carry an HMAC under the attempt's key, which prevents forgery and replay. UDP suits this because lost
+pings are simply repeated and a dead node leaves no connection behind.
 """
 
 import asyncio
@@ -92,6 +92,7 @@ class PeerPort(asyncio.DatagramProtocol):
         """Ping every other node of the attempt."""
         plan = group.plan
         for rank, peer in enumerate(plan.peers):
+            # Skip this node itself. A ping also needs an open port at both ends.
             if rank == plan.node_rank or not peer.port or self._transport is None:
                 continue
             nonce = secrets.token_bytes(16)
@@ -112,6 +113,7 @@ class PeerPort(asyncio.DatagramProtocol):
             return
         magic, kind, key_id, sender, receiver, age_ms, nonce = _HEAD.unpack(data[: _HEAD.size])
         group = self._groups.get(key_id)
+        # Ignore another program's datagram, one for an attempt that this node has left, and one for another node.
         if magic != MAGIC or group is None or receiver != group.plan.node_rank:
             return
 
@@ -121,8 +123,8 @@ class PeerPort(asyncio.DatagramProtocol):
             return
 
         if kind == PING:
-            age = min(int(self._age_s() * 1000), LARGEST_AGE_MS)
-            self._send(key, PONG, sender=receiver, receiver=sender, age_ms=age, nonce=nonce, address=addr)
+            own_age_ms = min(int(self._age_s() * 1000), LARGEST_AGE_MS)
+            self._send(key, PONG, sender=receiver, receiver=sender, age_ms=own_age_ms, nonce=nonce, address=addr)
         elif kind == PONG and nonce in self._pending.get((key_id, sender), []):
             self._pending[key_id, sender].remove(nonce)
             self._on_answer(group.job, peers[sender].node, age_ms / 1000)

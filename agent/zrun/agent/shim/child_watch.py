@@ -44,7 +44,7 @@ class WatchedProcess:
 
 @dataclass(slots=True)
 class ExpectedRanks:
-    """The `count` ranks from number `first` that torchrun, with the pid `parent`, will start. `known` are found."""
+    """torchrun, with the pid `parent`, will start `count` ranks from number `first`. `known` has those found so far."""
 
     parent: int
     first: int
@@ -55,16 +55,16 @@ class ExpectedRanks:
 class ChildWatch:
     """Watches ranks and spawned processes.
 
-    The shim reaps its own children. torchrun's ranks are not among those, so `poll_processes` looks for them below torchrun until
-    all are known, and reads their exits from /proc. `reaped` is called with each child's pid just before it is reaped.
+    The shim reaps its own children. torchrun's ranks are not among those, so `poll_processes` looks for them below
+    torchrun until all are known, and reads their exits from /proc. `before_reap` gets the pid of each exited child.
     """
 
     def __init__(
-        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], reaped: Callable[[int], None]
+        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], before_reap: Callable[[int], None]
     ) -> None:
         self._selector = selector
         self._send = send
-        self._before_reap = reaped
+        self._before_reap = before_reap
         self._watched: dict[int, WatchedProcess] = {}
         self._expecting: ExpectedRanks | None = None
         self._proc_shows_exit_status = kernel_tables.reports_exit_status()
@@ -170,9 +170,9 @@ class ChildWatch:
             stat = procfs.read_stat(pid)
             if pid in self._watched or stat is None:
                 continue
-            text = procfs.environ(pid).get(b"RANK", b"")
-            if text.isdigit():
-                self._found_rank(stat.proc, int(text))
+            rank_variable = procfs.environ(pid).get(b"RANK", b"")
+            if rank_variable.isdigit():
+                self._found_rank(stat.proc, int(rank_variable))
             elif not stat.alive:
                 exited_children.append(stat)
 
@@ -182,6 +182,7 @@ class ChildWatch:
             exited_children.sort(key=lambda child: (child.started, child.pid))
             for stat, rank in zip(exited_children, missing, strict=True):
                 self._found_rank(stat.proc, rank)
+        # Stop looking once all ranks are found, or torchrun has gone.
         if len(expecting.known) == expecting.count or procfs.read_stat(expecting.parent) is None:
             self._expecting = None
 
@@ -236,12 +237,12 @@ def kill(procs: Collection[Proc]) -> None:
         syscalls.send(proc.pid, signal.SIGKILL, proc.started)
 
 
-def _descendants_to_signal(rank_pid: int, number: int) -> list[Proc]:
+def _descendants_to_signal(rank_pid: int, signal_number: int) -> list[Proc]:
     """Return the processes that get a signal along with a rank: normally its descendants in its Unix process group."""
     # A script may save on SIGTERM, or on Slurm's warning of the time limit if it is an srun task. These signals go only
     # to the script, because they would kill its loader's workers during that save.
-    is_slurm_warning = number in WARNINGS and env.TASK.encode() in procfs.environ(rank_pid)
-    if (number == signal.SIGTERM or is_slurm_warning) and _is_python_rank(rank_pid):
+    is_slurm_warning = signal_number in WARNINGS and env.TASK.encode() in procfs.environ(rank_pid)
+    if (signal_number == signal.SIGTERM or is_slurm_warning) and _is_python_rank(rank_pid):
         return []
 
     stats = map(procfs.read_stat, procfs.descendants(rank_pid))

@@ -30,14 +30,16 @@ STRAYS_S: Final = 5.0
 """How long *strays*, the processes that outlive the ranks, get to end by themselves."""
 WITH_CGROUP: Final = "cgroup"
 WITHOUT_CGROUP: Final = "session and mark"
+"""Without a cgroup, the job's processes are recognized by their ancestry and by the variable ZRUN_MARK."""
 
 
 class ProcessTree:
     """A job's processes and resources, including those of previous shims.
 
     `scan` periodically notes what the processes use, and keeps the inventory in the lock file (lock.py) current.
-    `kill_all` kills until no process is found, apart from spared ones such as standbys, and then removes what they have
-    left. `waiting` is called during slow work, so that the shim can send its keepalives.
+    `kill_all` kills until no process is found, apart from exempt ones such as standbys, and then removes what they have
+    left. `waiting` is called during slow work, so that the shim can send its keepalives. `boot` is the id of this start
+    of the agent, and `holder` is the process that holds the lock.
 
     The shim first calls `kill_all` for what its predecessor has left, and then `begin`. It calls `kill_all` again at
     the end of each attempt, and `close` before it exits.
@@ -101,13 +103,14 @@ class ProcessTree:
         self._finder.spared.discard(pid)
 
     def take(self, pid: int) -> None:
-        """Make a spared process, a standby, part of the attempt."""
+        """Make an exempt process, a standby, part of the attempt."""
         self._finder.spared.discard(pid)
         if self._cgroup is not None:
             with contextlib.suppress(OSError):  # the finder has other ways to find it
                 self._cgroup.take(pid)
 
     def uses_temp(self, folder: str) -> None:
+        """Also look for leftovers in this temporary folder."""
         self._leftovers.add_temp_dir(Path(folder))
 
     def record_reaped(self, pid: int) -> None:
@@ -161,7 +164,7 @@ class ProcessTree:
         return removed, left + remaining
 
     def outwait_strays(self, watch: ChildWatch) -> list[str]:
-        """Give the processes that outlive the ranks STRAYS_S to end, as libraries' helpers do. Describe the rest."""
+        """Wait up to STRAYS_S for the strays, since libraries' helpers end by themselves. Describe the rest."""
         until = time.monotonic() + STRAYS_S
         while True:
             # The processes that `watch` follows, their descendants and the rendezvous store are not strays.
@@ -174,7 +177,7 @@ class ProcessTree:
             self._keep_alive()
 
     def retry_killing_stuck(self) -> bool:
-        """Retry the unkillable processes and return whether any has exited."""
+        """Return whether any of the stuck processes has exited at last."""
         before = len(self.stuck)
         kill(self.stuck)
         self.stuck = {proc for proc in self.stuck if procfs.is_alive(proc)}

@@ -1,4 +1,4 @@
-"""Leads a restarted script back to the saved *pass*, or iteration, of each loop, and restores the state on the way.
+"""Leads a restarted script back to the saved iteration of each loop, and restores the state on the way.
 
 The script runs from its first line, with its loops edited to call a Reentry's hooks (rewriting.py). For a state that
 was taken in epoch 2 at batch 40, the edited script acts like this:
@@ -57,7 +57,7 @@ class ReentryHost(Protocol):
     tracker: Tracker
     """Follows the script's file operations and its own checkpoints."""
     passes: Passes
-    """Follows the iterators of DataLoaders. In this name, a pass is a whole run through a loader."""
+    """Follows the iterators of DataLoaders. A *pass* lasts from `iter(loader)` to the last batch."""
     logs: Logs
     """Follows the script's log files."""
     files: ChangedFiles
@@ -70,7 +70,7 @@ class ReentryHost(Protocol):
         """Return whether `own` is true on every rank. Collective."""
 
     def on_resumed(self, frame: FrameType, feeders: Feeders, *, is_exact: bool) -> None:
-        """Begin to save again, now that the script is at the top of the saved pass.
+        """Begin to save again, now that the script is at the top of the saved iteration.
 
         `feeders` are the generators and iterators from which the step loop draws its items.
         """
@@ -98,7 +98,7 @@ class Reentry:
         self._level = 0
         """The level of the loop that is skipping now, or is the next to be entered."""
         self._skippers: dict[int, Skipper] = {}
-        """What recognizes the saved pass of each `for` loop, by level."""
+        """What recognizes the saved iteration of each `for` loop, by level."""
         self._step_skipper: StepLoopSkipper | None = None
 
         self._set_up_iterators: list[LoopPass] = []
@@ -129,7 +129,7 @@ class Reentry:
         if self.is_over or not was_entered:
             return False
         if level < self._level:
-            # An outer loop has gone through its saved pass without reaching the inner loop.
+            # An outer loop has gone through its saved iteration without reaching the inner loop.
             raise RefusalError(f"the start of the epoch runs again, and does not lead to the loop at {self._place}")
         return True
 
@@ -150,7 +150,7 @@ class Reentry:
 
         self._frame_ids.append(id(frame))
         if self._loaded is None:
-            # A script may create its optimizer inside the outermost loop. The load then waits for the second level.
+            # A script may create its optimizer inside the outermost loop. The load then waits for level 1.
             self._load(frame, is_last_chance=level > 0 or self._is_innermost)
         # An outermost `for` header, such as `range(start, 9)`, was first evaluated with the set-up's values, and must
         # see those again. For that loop, `over` restores the variables afterwards.
@@ -172,10 +172,10 @@ class Reentry:
         return self._is_current(level, frame)
 
     def skips(self, level: int, frame: FrameType) -> bool:
-        """Return whether the loop is to skip this pass. At the saved pass, go on to the next level."""
+        """Return whether the loop is to skip this iteration. At the saved iteration, go on to the next level."""
         if not self._is_current(level, frame):
             return False
-        # A `while` loop has no skipper, because restoring the variables takes it to its saved pass.
+        # A `while` loop has no skipper, because restoring the variables takes it to its saved iteration.
         if level in self._skippers and not self._skippers[level].is_saved_pass(frame):
             self._host.rank.report_progress()  # a long skip must not look like a hang
             self._skippers[level].skip(frame, self._resume.values["step"])
@@ -192,6 +192,7 @@ class Reentry:
         """Refuse the resume if a loop ends while it is still skipping."""
         if not self._is_current(level, frame):
             return
+        # A script that has loaded its own checkpoint may have begun its loop after the saved epoch.
         if level == 0 and self._script_loaded_checkpoint:
             raise RefusalError("the script has loaded a checkpoint of its own that is newer", lasting=False)
         raise RefusalError(f"the loop at {self._place} has ended before it came to the saved pass")
@@ -199,9 +200,9 @@ class Reentry:
     # Loading
 
     def _end_set_up(self) -> None:
-        # Earlier attempts' output may have been renamed to hide it from the set-up, and `set_up_passed` moves it back.
+        # Earlier attempts' output may have been renamed to hide it from the set-up, and the tracker now moves it back.
         # So first wait until every rank has finished its set-up.
-        self._host.on_all_ranks(True)
+        self._host.on_all_ranks(True)  # serves as a barrier
         self._host.tracker.set_up_passed()
         self._host.files.protected.set_up_ended()
         self._set_up_iterators = self._host.passes.under_way()
@@ -210,15 +211,19 @@ class Reentry:
 
     def _load(self, frame: FrameType, *, is_last_chance: bool) -> None:
         """Load the state, unless some rank has yet to create a model or an optimizer."""
-        own = self._nest.own
+        own_code = self._nest.own
         scopes = self._nest.scopes(frame, only_live=False)
         routes = [*self._resume.plan.models, *self._resume.plan.optimizers]
         # A route is the way from a variable to a model or optimizer, such as ["main", "trainer", "model"].
-        objects = [follow(own, scopes, route) for route in routes]
-        lacking = [route for route, target in zip(routes, objects, strict=True) if target is MISSING or target is None]
-        if lacking and is_last_chance:
-            raise RefusalError(f"{'.'.join(map(str, lacking[0]))} does not exist before the loop at {self._place}")
-        if not self._host.on_all_ranks(not lacking):
+        objects = [follow(own_code, scopes, route) for route in routes]
+        missing_routes = [
+            route for route, target in zip(routes, objects, strict=True) if target is MISSING or target is None
+        ]
+        if missing_routes and is_last_chance:
+            raise RefusalError(
+                f"{'.'.join(map(str, missing_routes[0]))} does not exist before the loop at {self._place}"
+            )
+        if not self._host.on_all_ranks(not missing_routes):
             return
 
         model_count = len(self._resume.plan.models)
@@ -228,10 +233,10 @@ class Reentry:
         self._risks_at_load = self._host.rank.count_risks()
         self._prologue_files.begin()  # watches what the repeated prologue does to files
 
-    # Finding the saved pass
+    # Finding the saved iteration
 
     def _mark(self) -> Mark:
-        """Return what identifies the current loop's saved pass: the integers among its variables, and a digest."""
+        """Return what identifies the current loop's saved iteration: the integers among its variables, and a digest."""
         if self._loaded is not None:
             return self._loaded.facts.marks[self._level]
         # Only the outermost loop can skip before the load. The save's metadata has its mark too, in a list of one.
@@ -239,15 +244,16 @@ class Reentry:
         return outermost
 
     def _including_saved_pass(self, iterable: Iterable[Any]) -> Iterable[Any]:
-        """Extend the outermost loop's range back to the saved pass, if necessary.
+        """Extend the outermost loop's range back to the saved iteration, if necessary.
 
-        A script that has loaded a newer checkpoint of its own begins its range after the saved pass.
+        Say that zrun has saved in epoch 2, and the script has loaded its own checkpoint from the end of that epoch. Its
+        `range(3, 9)` then becomes `range(2, 9)`. Any other kind of iterable is left as it is.
         """
         integers, _ = self._mark()
         if not self._script_loaded_checkpoint or type(iterable) is not range or len(integers) != 1:
             return iterable
-        is_later = iterable.step == 1 and integers[0] < iterable.start
-        return range(integers[0], iterable.stop) if is_later else iterable
+        starts_after_save = iterable.step == 1 and integers[0] < iterable.start
+        return range(integers[0], iterable.stop) if starts_after_save else iterable
 
     def _begin_skipping(self, frame: FrameType, layers: list[Any]) -> None:
         """Give the current loop its skipper. `layers` are the nested iterables of its header."""
@@ -309,7 +315,7 @@ class Reentry:
         overridden_settings.warn(self._host.rank, settings, loaded.edited_files)
 
     def _finish(self, frame: FrameType) -> None:
-        """Complete the resume at the top of the step loop's saved pass, and check it."""
+        """Complete the resume at the top of the step loop's saved iteration, and check it."""
         host = self._host
         loaded = self._loaded
         assert loaded is not None

@@ -1,7 +1,8 @@
-"""Recognizes the *pass*, or iteration, of a `for` loop in which the state was saved.
+"""Recognizes the iteration of a `for` loop in which the state was saved.
 
-After a restart, the loop skips its body until it comes to that pass (reentry.py). At the top of each pass, the caller
-asks `is_saved_pass`, and calls `skip` if it is not. A RefusalError says that the resume cannot be exact.
+After a restart, the loop skips its body until it comes to that iteration (reentry.py). At the top of each one, the
+caller asks `is_saved_pass`, and calls `skip` if it is not. A RefusalError says that the resume cannot be exact.
+Its messages also call an iteration a pass.
 
 In `for i, batch in enumerate(tqdm(loader))`, saved when `i` was 40:
 
@@ -27,11 +28,11 @@ from zrun.capture.variables.restoring.restorer import GraphRestorer
 
 _SPARE_PASSES: Final = 1000
 _PASSES_PER_STEP: Final = 256
-"""A loop is given up once it has skipped this many passes for each saved step, and the spare ones."""
+"""An endless loop must not skip for ever. After a save at step 10, the limit is 1000 + 256 * 10 iterations."""
 
 
 class Skipper:
-    """Finds the saved pass of an outer loop, such as that over the epochs. `level` describes the loop's source."""
+    """Finds the saved iteration of an outer loop, such as that over the epochs. `level` describes the loop's source."""
 
     def __init__(self, level: Level, layers: list[Any], saved_mark: Mark) -> None:
         self.level = level
@@ -40,7 +41,7 @@ class Skipper:
         self._skipped = 0
 
     def is_saved_pass(self, frame: FrameType) -> bool:
-        """Return whether the loop in `frame` has come to its saved pass. Raises RefusalError."""
+        """Return whether the loop in `frame` has come to its saved iteration. Raises RefusalError."""
         integers, digest = mark_of(self.level, frame)
         if header_layers.is_counted(self.layers):  # as by `range` or `enumerate`
             if integers != self._saved_integers:
@@ -49,7 +50,7 @@ class Skipper:
                 raise self._other_items()
             return True
 
-        # Nothing counts the passes, so only the item itself can identify the saved one.
+        # Nothing counts the iterations, so only the item itself can identify the saved one.
         if digest != self._saved_digest:
             return False
         self._check_unique()
@@ -69,6 +70,7 @@ class Skipper:
         In `for size in [8, 16, 8]`, the skipping would stop at the first 8 although the last was saved.
         """
         source = self.layers[-1]
+        # The source is iterated once more below, which is harmless only for a plain container such as a list.
         has_only_progress_bars = all(type(layer).__module__.startswith("tqdm") for layer in self.layers[:-1])
         has_known_type = type(source).__module__ in {"builtins", "collections", "torch", "numpy"}
         is_sequence = has_known_type and isinstance(source, Sized)
@@ -80,13 +82,14 @@ class Skipper:
 
 
 class StepLoopSkipper(Skipper):
-    """Finds the saved pass of the innermost loop, whose header may also read from DataLoaders and Python generators.
+    """Finds the saved iteration of the innermost loop, whose header may also read from DataLoaders and generators.
 
     A DataLoader is moved to its saved position at the header's first read from it. But `enumerate(loader)` must still
-    count up to 40. So the loader first serves a placeholder, or *stand-in*, for each batch from before the save.
+    count up to 40. So the loader first serves a *stand-in* for each batch from before the save. The last few stand-ins
+    are the true batches, which were read again during that move. The earlier ones are only placeholders.
 
-    A generator, such as `prefetch(loader)`, simply runs again. The generators that feed the loop, its `feeders`, are
-    found by tracing the header. Their integer variables, or `counters`, tell how far they have come.
+    A Python generator, such as `prefetch(loader)`, simply runs again. The generators that feed the loop, its `feeders`,
+    are found by tracing the header. Their integer variables, or *counters*, tell how far they have come.
     """
 
     def __init__(
@@ -100,18 +103,22 @@ class StepLoopSkipper(Skipper):
         super().__init__(level, layers, loaded.facts.marks[-1])
         self.feeders: Feeders | None = None
         self.loader_iterators: list[LoopPass] = []
-        """The DataLoader iterators from which the header reads, once they are restored.
-
-        Each LoopPass stands for a whole `iter(loader)`, and so lasts for many passes of this loop.
-        """
+        """The DataLoader iterators from which the header reads, once they are restored. Each is one `iter(loader)`."""
         self.has_other_item = False
-        """The saved pass was found, but the data come in another order."""
+        """The saved iteration was found, but the data come in another order."""
         self._loaded = loaded
-        """The save. Its `facts` have the `marks`, `counters` and `feeding` iterators that the loops had then."""
+        """The save. Its `facts` have the loops' `marks`, the `counters`, and under `feeding` the loader iterators."""
         self._loader_passes = loader_passes
         self._begun_in_set_up = begun_in_set_up
         self._has_spare_stand_ins = False
-        """This loop may not use up all stand-ins, so the generators' counters can also identify its saved pass."""
+        """Whether stand-ins may be left over at the saved iteration, as in this script:
+
+            batches = iter(loader)
+            for epoch in range(9):
+                for batch in take(batches, 100):
+
+        After 40 batches of epoch 2, there are 240 stand-ins. The skipped epochs read none, so only 40 are used.
+        """
 
     def trace_header(self, frame: FrameType) -> None:
         """Collect the feeders while the header produces its next item. `is_saved_pass` ends the trace."""
@@ -125,6 +132,7 @@ class StepLoopSkipper(Skipper):
         The first iterator that the header reads continues the first one that was saved, and so on.
         """
         saved_indexes = self._loaded.facts.feeding
+        # This iterator is restored already, or all the saved ones are.
         if loop_pass in self.loader_iterators or len(self.loader_iterators) >= len(saved_indexes):
             return
         # An iterator that was made before the loop over the epochs also has stand-ins for the earlier epochs.
@@ -154,7 +162,7 @@ class StepLoopSkipper(Skipper):
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
         elif saved.feeding:  # such as `prefetch(loader)`
-            # The saved pass normally comes with the last stand-in.
+            # The saved iteration normally comes with the last stand-in.
             is_found_by_counters = counters_agree and self._has_spare_stand_ins and self._has_counters()
             is_saved = has_all_loaders and (served_all_stand_ins or is_found_by_counters)
         else:  # such as a list of batches, or a generator
@@ -164,7 +172,7 @@ class StepLoopSkipper(Skipper):
         if not is_saved:
             return False
 
-        # This is the saved pass, so everything else must be as it was at the save.
+        # This is the saved iteration, so everything else must be as it was at the save.
         if not has_all_loaders or not counters_agree:
             raise self._other_items()
         # Only the last stand-ins are the true batches, so the item can be compared only once all were served. In any
@@ -178,7 +186,7 @@ class StepLoopSkipper(Skipper):
     def _feeders_tell_passes_apart(self, feeders: Feeders) -> bool:
         """Return whether the generators' variables tell equal items apart, so that a match can be trusted.
 
-        zrun never saves in a loop's first pass. If that pass matches already, two passes evidently look the same.
+        zrun never saves in a loop's first iteration. If that matches already, two iterations evidently look the same.
         """
         return self._skipped > 0 and bool(feeders.scopes())
 
@@ -194,7 +202,7 @@ def check_headers(skippers: Iterable[Skipper], restorer: GraphRestorer) -> None:
     """
     layers = [(skipper, layer) for skipper in skippers for layer in skipper.layers]
     for skipper, layer in layers:
-        # `misplaced_iterator_paths` has the variable's path for each built-in iterator that is not at its saved position.
+        # A built-in iterator, such as `iter(items)`, is misplaced if it is not at its saved position.
         if (path := restorer.pairing.misplaced_iterator_paths.get(id(layer))) is not None:
             raise RefusalError(f"{path} has other items than before, because the start of the epoch runs again")
         # An outer loop's iterator with a state of its own is saved only if a variable refers to it.

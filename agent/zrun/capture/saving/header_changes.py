@@ -46,25 +46,26 @@ class HeaderChanges:
         watched variable or attribute. For a model, that is just the constant MODEL.
         """
         previous_marks = self._marks
-        previous = self._fingerprints
+        previous_fingerprints = self._fingerprints
         self._marks = marks
         self._fingerprints = fingerprints
 
+        # At the first save, there is nothing to compare with.
         changed = [
             watched
             for watched, fingerprint in fingerprints.items()
-            if previous and previous.get(watched) != fingerprint
+            if previous_fingerprints and previous_fingerprints.get(watched) != fingerprint
         ]
         models = [watched for watched, fingerprint in fingerprints.items() if fingerprint is MODEL]
 
         for level, header in self._inner_headers().items():
             where = self._nest.levels[level].place
-            # `names_used_in_calls` has the names that the header calls or passes to a call, as in `for batch in rollouts(model)`.
+            # A header that calls a model or passes it on, as in `for batch in rollouts(model)`, depends on its weights.
             for model in models:
                 if model.name in header.names_used_in_calls:
                     raise RefusalError(f"the header of the loop at {where} uses {model.path}, whose weights change")
 
-            # Once an outer loop is in a new iteration, this loop has begun anew, and `count` above may rightly differ.
+            # In a new epoch, this loop has begun anew, so a variable such as `count = 10 * epoch` may rightly differ.
             outer_loops_moved_on = previous_marks[:level] != marks[:level]
             for watched in changed:
                 if outer_loops_moved_on and _only_loops_assign(watched, header):

@@ -24,6 +24,7 @@ def layers_of(iterable: Any) -> list[Any]:
         if type(layer).__module__.startswith("tqdm"):
             layers.append(layer.iterable)
         elif type(layer) is GeneratorType and layer.__qualname__.startswith("tqdm") and layer.gi_frame is not None:
+            # `iter(bar)` is a running generator, whose `self` is the progress bar.
             layers.append(layer.gi_frame.f_locals["self"])
         elif type(layer) in _PASSING_ON:
             # No attribute leads to the inner iterators. zip and map keep theirs in a tuple.
@@ -44,7 +45,7 @@ def is_counted(layers: list[Any]) -> bool:
 
 
 def hidden_position(layers: list[Any]) -> str | None:
-    """Return the name of a layer from itertools whose position shows neither in the items nor in any variable."""
+    """Return the name of a layer such as `itertools.cycle`, whose position shows in no item and no variable."""
     for layer in layers:
         kind = type(layer)
         is_known = kind is itertools.count or (kind is itertools.islice and is_counted(layers))
@@ -66,6 +67,7 @@ def keeps_state(layer: Any, *, is_saved: bool) -> bool:
     # An iterator that is written in Python keeps its position in its attributes.
     if hasattr(getattr(kind, "__next__", None), "__code__"):
         return not is_saved
+    # An iterable's `__iter__` may be a generator, to whose own variables nothing leads.
     code = getattr(getattr(kind, "__iter__", None), "__code__", None)
     return code is not None and _carries_variables(code)
 
@@ -88,7 +90,7 @@ def _carries_variables(code: CodeType) -> bool:
     for node in nodes:
         if isinstance(node, (ast.Yield, ast.YieldFrom)):
             live = liveness.live_at(code, code.co_filename, node.lineno)
-            still_needed = computed if live is None else computed & live
+            still_needed = computed if live is None else computed & live  # if that is unknown, assume that all are
             if still_needed - liveness.reads(node):
                 return True
     return False

@@ -1,6 +1,6 @@
-"""Follows a frame from somewhere in a loop's body to the top of its next pass. Nothing is traced at any other time.
+"""Follows a frame from within a loop's body to the top of its next iteration. Nothing is traced at any other time.
 
-A loop can be resumed only from the top of a pass, but no hook of zrun runs there. So after the optimizer's step,
+A loop can be resumed only from the top of an iteration, but no hook of zrun runs there. So after the optimizer's step,
 `sys.settrace` reports the loop's lines, until the header has run and the body begins again.
 
 The *header* is the expression after `in`. While it runs, the trace also collects its *feeders*: the generators and
@@ -50,6 +50,7 @@ class Feeders:
         if not is_generator and code.co_name != "__next__":
             return
         self._chain.add(frame)
+        # Such a frame has nothing to save. It is in the chain, because it may draw from a generator that has.
         if frames.module_of(frame).partition(".")[0] in _TRANSPARENT or code.co_name == "<genexpr>":
             return
         if is_generator:
@@ -67,7 +68,7 @@ class Feeders:
             variables = frames.live_variables_of(frame)
             name = f"{frame.f_code.co_name}(generator {number})"
             assign = partial(frames.assign, frame)
-            # All these variables are `loop_assigned_names`: the loop assigns them, so a restart's set-up may not have made them.
+            # All these variables count as assigned by the loop, because a restart's set-up may not have made them.
             scopes.append(
                 Scope(name, variables, assign, loop_assigned_names=frozenset(variables), position=frame.f_lasti)
             )
@@ -81,12 +82,12 @@ class Feeders:
 
         Unlike `scopes`, it includes the variables that the generator will not read again.
         """
-        counters: list[Any] = []
+        positions: list[Any] = []
         for frame in self._generators:
             if frame.f_code.co_code[frame.f_lasti] not in _RETURNS:
                 numbers = [[name, value] for name, value in frames.variables_of(frame).items() if type(value) is int]
-                counters.append([frame.f_lasti, sorted(numbers)])
-        return counters
+                positions.append([frame.f_lasti, sorted(numbers)])
+        return positions
 
 
 class Tracer:
@@ -104,7 +105,6 @@ class Tracer:
         self._has_raised = False
         self._frame: FrameType | None = None
         self._displaced: Any = None
-        """The frame's previous `f_trace`."""
         self._header_lines = range(0)
         self._loop_lines = range(0)
         self._feeders: Feeders | None = None
@@ -157,11 +157,11 @@ class Tracer:
             # `argument` is (type, value, traceback). StopIteration is only the normal end of an iterator.
             self._has_raised |= not issubclass(argument[0], StopIteration)
         elif event == "return" or (event == "line" and frame.f_lineno not in self._loop_lines):
-            self._end(None)
+            self._end(None)  # the loop has ended
         elif event == "line" and frame.f_lineno in self._header_lines:
             self._feeders = self._feeders or Feeders(frame)
         elif event == "line" and self._feeders is not None:
-            self._end(frame)
+            self._end(frame)  # the first line after the header is the top of the body
 
     @dynamo.hide_from_compiler
     def _end(self, frame: FrameType | None) -> None:
@@ -174,7 +174,7 @@ class Tracer:
 
 
 def trace_feeders(loop_frame: FrameType) -> Feeders:
-    """Collect the feeders of a loop that is about to turn. The caller ends that with `sys.settrace(None)`."""
+    """Collect the feeders while a loop fetches its next item. The caller ends that with `sys.settrace(None)`."""
     feeders = Feeders(loop_frame)
     pid = os.getpid()
 
@@ -182,7 +182,7 @@ def trace_feeders(loop_frame: FrameType) -> Feeders:
     def on_call(frame: FrameType, _event: str, _argument: object) -> None:
         if os.getpid() == pid:
             feeders.on_call(frame)
-        else:
+        else:  # a loader worker that was forked meanwhile
             sys.settrace(None)
 
     sys.settrace(on_call)

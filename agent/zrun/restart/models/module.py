@@ -45,7 +45,6 @@ class ModuleIndex:
     """Modules that override `get_extra_state`, by name."""
     ddp: dict[str, DistributedDataParallel] = field(default_factory=dict)
     ddp_synced_parameters: set[str] = field(default_factory=set)
-    """Parameters that a DDP keeps equal on all ranks."""
     ddp_broadcast_buffers: set[str] = field(default_factory=set)
     """Buffers that a DDP overwrites with rank 0's before each forward."""
     adapters: dict[str, EngineAdapter] = field(default_factory=dict)
@@ -81,7 +80,7 @@ class ModuleIndex:
         return tuple(parameter.shape), pending_dtype or parameter.dtype
 
     def can_cast(self, tensor: torch.Tensor) -> bool:
-        """Whether a load can change this tensor's dtype. An engine or a subclass keeps the data elsewhere."""
+        """Whether a load can change this tensor's dtype. It cannot if the data is elsewhere or not there yet."""
         return not (is_lazy(tensor) or is_wrapper(tensor) or is_sharded(tensor) or id(tensor) in self.segments)
 
     @property
@@ -115,7 +114,8 @@ class _EnclosingDdp:
     def __init__(self, ddp: DistributedDataParallel, name: str) -> None:
         self.wrapper = ddp
         self._prefix = f"{name}."
-        # Ranks of other groups may hold another tensor of the same name, and a hook may let the parameters diverge.
+        # A DDP over only some ranks, as in a pipeline stage, says nothing of the others' tensors of the same name.
+        # And a communication hook that does not average the gradients may let the parameters diverge.
         has_all_ranks = dist.get_world_size(ddp.process_group) == dist.get_world_size()
         self._is_synchronizing = has_all_ranks and averages_gradients(ddp)
 
@@ -161,10 +161,9 @@ def _add_parameters(
 ) -> None:
     parameters: Iterable[tuple[str, nn.Parameter | None]]
     parameters = module._parameters.items()  # noqa: SLF001 - named_parameters() would leave ties out
-    if replaced := index.engine_parameters.get(
-        id(module)
-    ):  # these come first, because FSDP reorders the registered ones
-        parameters = [*replaced.items(), *(entry for entry in parameters if entry[0] not in replaced)]
+    if from_engine := index.engine_parameters.get(id(module)):
+        # The engine's parameters come first, because FSDP reorders the registered ones.
+        parameters = [*from_engine.items(), *(entry for entry in parameters if entry[0] not in from_engine)]
 
     for attribute, parameter in parameters:
         if parameter is None:

@@ -21,6 +21,7 @@ _VERSION_BEFORE_TIME: Final = re.compile(rf"/v\d+-(?={moments.MASK})")
 """The `/v3-` in `out/v3-20250101-120000`, once the time is masked. Tools such as ms-swift count up at each start."""
 _DAY_S: Final = 86400.0
 _TIME: Final = re.compile(r"\d{6,}|\d{2,4}[-_:.]\d\d[-_:.]\d\d")
+"""Digits that look like a date or a time, such as `20250101` or `12-30-05`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,7 @@ class Call:
     lines: str = ""
     """A digest of the text of those lines of the site. It survives an edit that only moves them."""
     whole_shapes: str = ""
-    """A digest of the whole parameters' shapes, if those in `signature` and `settings` are of one rank's shards."""
+    """A digest of the unsharded parameters' shapes. Empty unless `signature` and `settings` describe shards."""
 
     @property
     def timeless(self) -> str:
@@ -72,7 +73,7 @@ class CallMatch(NamedTuple):
     training: TrainingRecord | None
     """The training that the call continues."""
     uncertain: list[TrainingRecord]
-    """Otherwise, the trainings that it might be. None of them is resumed."""
+    """Without a `training`, those that the call might be. None of them is resumed."""
 
 
 def follow_edits(call: Call, earlier: Sequence[TrainingRecord]) -> Call:
@@ -150,6 +151,7 @@ def find_replaced_training(
     if len(same_site) != 1 or call.in_loop:
         return None
     training = same_site[0]
+    # Only an interrupted training is replaced, and only by one call of this attempt.
     return None if training.finished or training.id in begun_ids else training
 
 
@@ -194,6 +196,7 @@ def _trial_of_search(
     trials = [
         training for training in earlier if (training.call.site, training.call.directory) == (call.site, call.directory)
     ]
+    # This is no search, or no trial was interrupted, or the interrupted one has been continued already.
     if len(trials) < 2 or trials[-1].finished or trials[-1].id in begun_ids:
         return None
 
@@ -247,11 +250,12 @@ def _has_renamed_directory(call: Call, training: TrainingRecord) -> bool:
 
     Outside a loop, a line trains only once. But a script may count what it has finished, and go on to `fold-2`.
     """
-    before = training.call
-    new_parts = set(call.directory.split("/")) - set(before.directory.split("/"))
-    differs_only_in_numbers = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", before.directory)
+    earlier_call = training.call
+    new_parts = set(call.directory.split("/")) - set(earlier_call.directory.split("/"))
+    differs_only_in_numbers = _COUNTER.sub("N", call.directory) == _COUNTER.sub("N", earlier_call.directory)
+    # `fold-1` and `fold-2` differ by a counter. `run-120000` and `run-130000` differ by a time.
     has_counter = differs_only_in_numbers and not any(map(_TIME.search, new_parts))
-    return call.site == before.site and not (call.in_loop or has_counter)
+    return call.site == earlier_call.site and not (call.in_loop or has_counter)
 
 
 def is_same_folder(call: Call, before: Call, now: float) -> bool:

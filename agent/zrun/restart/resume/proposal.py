@@ -1,7 +1,7 @@
 """Selects what a framework's rank 0 proposes to resume from: one of its checkpoints, or zrun's own `state`.
 
-The newest intact source is not always the one to load. It may need another number of ranks, or the previous attempt may
-just have failed with it.
+The newest intact source is not always the one to load. The previous attempt may just have failed with it. Or it may be
+a *misfit*, which needs another number of ranks, as a DeepSpeed ZeRO checkpoint of 8 ranks does in a job that now has 4.
 """
 
 from pathlib import Path
@@ -34,8 +34,8 @@ class Proposer:
         return self._avoid_failed_load(chosen, state, misfits)
 
     def _needs_other_size(self, path: Path) -> bool:
-        ranks = self._catalog.entries[path].get("ranks")
-        return ranks not in (None, self._rank.world_size) and self._catalog.has_fixed_size(path)
+        saved_world_size = self._catalog.entries[path].get("ranks")
+        return saved_world_size not in (None, self._rank.world_size) and self._catalog.has_fixed_size(path)
 
     def _replace_misfit(self, misfit: Selection, substitute: Selection) -> Selection:
         """Return the substitute for a checkpoint of another number of ranks, unless that loses too much training.
@@ -44,11 +44,12 @@ class Proposer:
         """
         assert misfit.path is not None
         entry = self._catalog.entries[misfit.path]
-        limit = f"{misfit.path} loads only on {entry['ranks']} ranks"
+        restriction = f"{misfit.path} loads only on {entry['ranks']} ranks"
+        # `expendable_steps` is about an hour of training: 1,800 if a step takes 2 s.
         if substitute.path is not None and misfit.step - substitute.step <= entry["expendable_steps"]:
-            self._rank.warn(f"{limit}, so the training goes back to step {substitute.step}")
+            self._rank.warn(f"{restriction}, so the training goes back to step {substitute.step}")
             return substitute
-        self._rank.warn(f"{limit}, and zrun has no recent state of its own. Resume on {entry['ranks']} ranks")
+        self._rank.warn(f"{restriction}, and zrun has no recent state of its own. Resume on {entry['ranks']} ranks")
         return misfit
 
     def _avoid_failed_state(self, state: Candidate, misfits: set[Path]) -> Selection | None:
@@ -69,6 +70,7 @@ class Proposer:
     def _avoid_failed_load(self, chosen: Selection, state: Candidate | None, misfits: set[Path]) -> Selection:
         """Return the next best source, if there is one and the previous attempt has raised while it loaded `chosen`."""
         errors = failed_loads.of_last_attempt(self._earlier_entries, self._rank.attempt)
+        # A misfit is expected to raise. It was kept on purpose, because any substitute would lose too much training.
         if chosen.path is None or chosen.path in misfits or chosen.path not in errors:
             return chosen
         substitute = self._catalog.select_for_resume(state, without={*errors, *misfits})

@@ -41,6 +41,7 @@ class Staging:
 
     def obstacle(self) -> str:
         """Return why the save cannot go to its target, or "" if it can."""
+        # Only an earlier extra save whose files are unchanged may be replaced.
         if os.path.lexists(self.target) and self._extras.find_reason_to_keep(self.target):
             return f"{self.target} exists already, and zrun overwrites no checkpoint"
         return ""
@@ -79,7 +80,7 @@ class Staging:
             fsync_folder(self.target.parent)
 
     def _move_files(self) -> None:
-        """Publish file by file where a rename is impossible. `guarding_against_partial_save` leaves a note in case a kill interrupts it."""
+        """Publish file by file, as on a mounted bucket. The guard leaves a note in case a kill interrupts that."""
         with partial_saves.guarding_against_partial_save(self._real_target, self.folder, source=self.path):
             moves.move_files(self.path, self.target)
         # The record tells later whether the files have changed. Update it, because a bucket may give them new times.
@@ -101,9 +102,8 @@ class Staging:
                 _sync(self.target)
                 self._extras.record(self.target, step, requested=requested)
         except OSError:
-            self._extras.note_other_ranks_save(
-                self.target, step
-            )  # another rank has recorded the save, and will delete it
+            # Another rank has published and recorded the save, and will delete it.
+            self._extras.note_other_ranks_save(self.target, step)
             return False
         return True
 
@@ -143,7 +143,7 @@ def final_name(path: Path) -> Path:
 
 
 def _sync(checkpoint: Path) -> None:
-    """An older checkpoint is about to be deleted, so this one must survive a loss of power."""
+    """Make the checkpoint survive a loss of power, because an older one is about to be deleted."""
     files = [path for path in files_of(checkpoint) if path.is_file()]
     for path in files:
         with path.open("rb") as file:

@@ -17,13 +17,14 @@ from zrun.restart.verify.step_recorder import StepRecorder
 _WRITE_EVERY_S: Final = 0.2
 _MAX_GROUPS: Final = 8
 _MAX_UPDATES_PER_STEP: Final = 4
+"""Further parameter groups and updates are not recorded, so a wrong rate in them goes unnoticed."""
 
 
 class LearningRates:
     """Follows the updates of rank 0, from the first save or resume on.
 
-    `add` collects each update's rates, and writes those of fast steps together. After `start_comparing`, it also compares them
-    with an earlier attempt's, until the first difference.
+    `add` collects each update's rates, and writes those of fast steps together. After `start_comparing`, it also
+    compares them with an earlier attempt's, until the first difference.
     """
 
     def __init__(self, recorder: StepRecorder) -> None:
@@ -35,12 +36,12 @@ class LearningRates:
         self._expected: dict[int, list[list[float]]] = {}
         """By step, the rates of each of its updates that has not been repeated yet."""
 
-    def start_comparing(self, attempt: int, resumed: int) -> None:
-        """Compare the steps after `resumed` with those of `attempt`."""
+    def start_comparing(self, attempt: int, resumed_step: int) -> None:
+        """Compare the steps after `resumed_step` with those of `attempt`."""
         self._expected = defaultdict(list)
         for line in self._recorder.read_rates(attempt):
             for step, rates in line["updates"]:
-                if step > resumed:
+                if step > resumed_step:
                     self._expected[step].append(rates)
 
     def stop_comparing(self) -> None:
@@ -56,7 +57,8 @@ class LearningRates:
         rates = []
         for group in getattr(optimizer, "param_groups", ())[:_MAX_GROUPS]:
             rate: Any = group.get("lr")
-            if isinstance(rate, (float, Real)) or getattr(rate, "is_cpu", False):  # the host must not wait for a device
+            # A rate in a GPU tensor goes unchecked, because reading it would make the host wait for the device.
+            if isinstance(rate, (float, Real)) or getattr(rate, "is_cpu", False):
                 rates.append(float(rate))
         self._unwritten.append((step, rates))
         if at_once or time.monotonic() - self._written_at >= _WRITE_EVERY_S:
@@ -69,18 +71,19 @@ class LearningRates:
         self._written_at = time.monotonic()
 
     def _compare(self, step: int, rates: list[float]) -> list[Result]:
-        """The order of a step's updates does not matter, but each earlier update accounts for only one."""
+        """Match this update with any earlier one of the step that is still unmatched. Return a risk if none agrees."""
         differences = [_find_difference(rates, earlier) for earlier in self._expected[step]]
         if "" in differences:
             del self._expected[step][differences.index("")]
             return []
 
         self.stop_comparing()
-        what = f"after the resume, the learning rate of step {step} is {differences[0]}"
-        return [FoundRisk(Risk.LEARNING_RATE_DIFFERS, what, hint_for(Risk.OPTIMIZER_DIFFERS))]
+        message = f"after the resume, the learning rate of step {step} is {differences[0]}"
+        return [FoundRisk(Risk.LEARNING_RATE_DIFFERS, message, hint_for(Risk.OPTIMIZER_DIFFERS))]
 
 
 def _find_difference(rates: list[float], earlier: list[float]) -> str:
+    """Describe the first rate that differs, or return "" if all agree."""
     for rate, earlier_rate in zip(rates, earlier, strict=False):
         if not math.isclose(rate, earlier_rate, rel_tol=HOST_TOLERANCE):
             return f"{rate:.7g} instead of {earlier_rate:.7g}"

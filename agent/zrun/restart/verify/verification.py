@@ -40,11 +40,11 @@ class Verifier:
     A script may still change its weights after a save or a load. So these calls only leave work pending, which
     `_continue_from_state` does when training continues:
 
-        call              what has happened              the pending work
-        saving            the script saves               add its later changes to the reference
-        restored          zrun has restored its state    check that the state is still as restored
-        expect            a checkpoint is being loaded   compare the weights with its reference
-        look_for_resume   the script may load one        find out whether it has, and if so compare likewise
+        call                    what has happened              the pending work
+        record_save             the script saves               add its later changes to the reference
+        record_restored_state   zrun has restored its state    check that the state is still as restored
+        schedule_resume_check   a checkpoint is being loaded   compare the weights with its reference
+        look_for_resume         the script may load one        find out whether it has, and if so compare likewise
 
     Training continues at the same point in both attempts: the start of the next step if a framework has given its model
     to `use_model`, and otherwise the start of the next optimizer step.
@@ -95,8 +95,8 @@ class Verifier:
         return self._step_checks.repeated_steps_check
 
     @repeated_steps_check.setter
-    def repeated_steps_check(self, repeats: RepeatedSteps | None) -> None:
-        self._step_checks.repeated_steps_check = repeats
+    def repeated_steps_check(self, check: RepeatedSteps | None) -> None:
+        self._step_checks.repeated_steps_check = check
 
     def follow_script_saves(
         self, references: References, resume_finder: ResumeFinder, paused: Callable[[], AbstractContextManager[None]]
@@ -132,7 +132,7 @@ class Verifier:
     def _training_ended(self) -> None:
         """Drop the pending work, because the framework has left its loop."""
         resume = self._resume
-        loaded = self._match_at_load
+        match_at_load = self._match_at_load
         self._resume = None
         self._match_at_load = None
         self._restored = None
@@ -146,9 +146,9 @@ class Verifier:
             # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
             # A resume that is still pending had no step left to train. The script may go on to use its weights, so
-            # report them now. `is_caused_by_zrun=False` reports a difference as a risk, instead of failing the resume.
-            if resume is not None and loaded is not None:
-                self._checkpoint_check.report_weights(replace(resume, is_caused_by_zrun=False), loaded)
+            # report them now. A difference would end the job if zrun counted as the cause. Here it is only a risk.
+            if resume is not None and match_at_load is not None:
+                self._checkpoint_check.report_weights(replace(resume, is_caused_by_zrun=False), match_at_load)
 
     # Saves
 
@@ -157,11 +157,11 @@ class Verifier:
         if self._references is None or self.guard.disabled:
             return
         with self.guard:
-            is_new = self._reference_recorder.record(self._references, save, kept)
+            is_new_save = self._reference_recorder.record(self._references, save, kept)
             is_plain_loop_or_framework = (
                 self._training.source is StepSource.OPTIMIZERS or self._weights.model is not None
             )
-            if is_new and is_plain_loop_or_framework:
+            if is_new_save and is_plain_loop_or_framework:
                 self._step_checks.record_steps(after_checkpoint=True)
 
     def record_steps(self, *, after_checkpoint: bool) -> None:
@@ -179,14 +179,15 @@ class Verifier:
                 self._step_checks.compare_samples(step, newest_first)
 
     def framework_restored(self, save: SaveId) -> None:
-        """After `record_restored_state`: compare a framework's next steps with those of the attempt that has saved the state."""
+        """After `record_restored_state`, compare a framework's next steps with those of the attempt that saved."""
         with self.guard, self._paused():
             self._step_checks.compare_after_own_state(save)
 
     def check_restored(self, *, after_hooks: bool) -> None:
         """Compare the state, once, with the record that `record_restored_state` has made.
 
-        Raises ResumeRiskError if the weights differ just `after_hooks` for the start of training.
+        `after_hooks` says that only callbacks such as `on_train_begin` have run since. Different weights then raise
+        ResumeRiskError.
         """
         restored = self._restored
         if restored is None:
@@ -198,7 +199,7 @@ class Verifier:
     # A resume from a checkpoint of the script or its framework
 
     def schedule_resume_check(self, resume: Resume | None) -> None:
-        """Check `resume` when training continues, in the place of any that was expected before."""
+        """Check `resume` when training continues, in the place of any that was scheduled before."""
         self._resume = resume
         self._match_at_load = None
         self._looks_for_resume = False
@@ -227,8 +228,8 @@ class Verifier:
         """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
             with self.guard, self._paused():
-                # If all ranks have `has_shared_references` references, `_check` numbers the next steps from the save's step on. That
-                # would be wrong for a script that has only read the file, so its weights must show the load too.
+                # With shared references, `_check` numbers the next steps from the save's step on. That would be wrong
+                # for a script that has only read the file, so its weights must show the load too.
                 renumbers = resume.has_shared_references and comparable and self.is_loaded(resume)
                 self._check(replace(resume, has_shared_references=renumbers), comparable=comparable)
 
@@ -236,26 +237,26 @@ class Verifier:
 
     def _training_continues(self, optimizer: Any) -> None:
         """Do all that is due. `optimizer` is about to step, or is None at the start of a framework's step."""
-        optimizers = self._weights.optimizers
+        last_call_by_optimizer = self._weights.optimizers
         if optimizer is None and self._weights.model is None:
             return  # without a framework's model, the checks wait for an optimizer's step
 
-        is_new_optimizer = optimizer is not None and optimizer not in optimizers
+        is_new_optimizer = optimizer is not None and optimizer not in last_call_by_optimizer
         if optimizer is not None:
-            # An optimizer counts as in use if it has stepped since this one's previous step. `optimizers` has the
-            # number of each one's latest call. After A, B, A as calls 7 to 9, it is {A: 9, B: 8}, and `round_start_call` 7.
-            self._weights.round_start_call = optimizers.get(optimizer, self._weights.round_start_call)
-            optimizers[optimizer] = self._steps.step_call_count
+            # An optimizer counts as in use if it has stepped in this *round*, which began at this one's previous step.
+            # After A, B, A as calls 7 to 9, the last calls are {A: 9, B: 8}, and the round began at call 7.
+            self._weights.round_start_call = last_call_by_optimizer.get(optimizer, self._weights.round_start_call)
+            last_call_by_optimizer[optimizer] = self._steps.step_call_count
 
-        follows_save_or_load = (
+        has_pending_work = (
             self._restored or self._reference_recorder.open_save or self._resume or self._looks_for_resume
         )
-        if follows_save_or_load and not self.guard.disabled:
+        if has_pending_work and not self.guard.disabled:
             self._continue_from_state(optimizer, is_new_optimizer=is_new_optimizer)
 
         checks = self._step_checks
-        follows_steps = checks.to_record or checks.is_recording or checks.repeated_steps_check or checks.rates
-        if optimizer is not None and follows_steps and not self.guard.disabled:
+        has_step_checks = checks.to_record or checks.is_recording or checks.repeated_steps_check or checks.rates
+        if optimizer is not None and has_step_checks and not self.guard.disabled:
             with self.guard:
                 checks.before_update(optimizer)
 
@@ -310,8 +311,10 @@ class Verifier:
         if comparable and not match.comparison.different:
             check.report_optimizers(match.reference)
 
+        # The next steps are not the recorded ones if they have other numbers, belong to another of the script's
+        # trainings, or have another global batch. They then go unchecked.
         if self._training.step != save.step or resume.of_later_training or self.has_other_steps:
-            return  # the next steps are not those that were recorded
+            return
         if self._rank.count_risks() == risks_before:
             self._step_checks.compare_after_checkpoint(save, match.reference)
         else:  # other losses and rates would only follow from the difference that has been reported

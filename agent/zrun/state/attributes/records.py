@@ -4,7 +4,7 @@
     "module"      the parameters and buffers of a module
     "generator"   the state of a random generator
     "tensors"     any other value, even a plain number
-    "omitted"     why the value could not be saved; empty if a callback makes it at every start, and it is unchanged
+    "omitted"     why the value could not be saved, or "" for an unchanged value that a callback makes at every start
 
 It may also have:
 
@@ -87,7 +87,7 @@ class Serializer:
         if is_random_generator(value):
             return "generator", generators.get_state(value)
 
-        # `partly_examined_values` has the values that the survey has examined only in part.
+        # The survey stops early in a long container. Objects in its unexamined part could not be saved.
         if entry.path in survey.partly_examined_values and isinstance(value, CONTAINERS):
             raise CheckpointError(f"{entry.key} has more than {survey.max_items} objects, or {TOO_LONG}")
         if not values_in(value):  # the list is empty only if there are more than MAX_VALUES
@@ -95,7 +95,8 @@ class Serializer:
         if self._clocks.is_temporary_path(value, type(owner_of(entry)), entry.key):
             raise CheckpointError(f"{entry.key} names a temporary file, which a restart may not find")
 
-        # A time that the script itself restores from a checkpoint is meant to outlive the process, so it is kept as is.
+        # `clocks` adjusts times, such as a callback's start time, for the new process. But a time that the script
+        # itself restores from a checkpoint is meant to outlive the process, so it is kept as is.
         clocks = None if entry.key in self._finder.load_hook_names else self._clocks
         return "tensors", Packer(survey, entry, clocks).pack()
 

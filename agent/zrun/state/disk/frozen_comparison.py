@@ -28,10 +28,11 @@ class FileComparison:
         self.keys_in_files: set[str] = set()
         """The whole shard is in the files."""
         self.not_in_files: set[str] = set()
+        """The shard differs from the files, or could not be compared with them. A save must hold it."""
 
         self.files = ModelFiles(())
         self.file_sizes_and_mtimes: dict[str, list[int]] = {}
-        """The size and modification time of each file, before the comparison."""
+        """They are taken before the comparison, so that any later change of a file shows."""
         self.thread = BackgroundTask("zrun-base-model")
         self._cancelled = threading.Event()
         self._warn = warn
@@ -92,10 +93,10 @@ class FileComparison:
 
     def ids_in_files(self) -> list[str]:
         """Return the checksums of the shards that were found so far. Any thread may call it."""
-        # Read `uncompared_keys` first. In the other order, a key that the thread moves meanwhile could be missed in both.
-        unsure = set(self.uncompared_keys)
-        unsure |= self.not_in_files
-        return [shard.content_id for key, shard in self.shards.items() if key not in unsure]
+        # Read `uncompared_keys` first. Otherwise a key that the thread moves meanwhile could be missed in both sets.
+        not_found = set(self.uncompared_keys)
+        not_found |= self.not_in_files
+        return [shard.content_id for key, shard in self.shards.items() if key not in not_found]
 
     def cancel(self) -> None:
         self._cancelled.set()

@@ -45,25 +45,28 @@ class JobIdentity:
     name: str
     fingerprint: dict[str, Any]
     finite_loss: bool | None = None
+    """Whether the newest loss is finite, or None if no loss is known."""
 
 
 class DiskSaver:
     """Saves one rank's shards into `directory`.
 
-    `stage` makes the copy on the training thread, and `commit` writes it on a background thread. `back` is the
-    connection among the ranks that only the background thread uses.
+    `stage` makes the copy on the training thread, and `commit` writes it on a background thread. Only that thread uses
+    `background_consensus`, its connection to the other ranks.
     """
 
-    def __init__(self, directory: StoragePath, back: Consensus, cores: int, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, directory: StoragePath, background_consensus: Consensus, cores: int, warn: Callable[[str], None]
+    ) -> None:
         self.directory = directory
         self.collect: Callable[[Consensus, StoragePath], Callable[[], None]] | None = None
         """Set if some ranks cannot reach `directory`; see zrun.state.first_node.
 
         It sends their files to rank 0, and returns a function with which rank 0 writes them.
         """
-        self.background_consensus = back
+        self.background_consensus = background_consensus
         self.save_stage_text = ""
-        """A description of the current stage of the background save."""
+        """What the background save is doing, in words such as "is being written"."""
         self._buffers = StagingBuffers(cores)
         self._warn = warn
 
@@ -97,8 +100,8 @@ class DiskSaver:
         Raises CheckpointError on every rank if any failed, or RuntimeError if a peer died.
         """
         self.save_stage_text = "is waiting for the other ranks"
-        failed = self.background_consensus.gather_errors(staged.problem)
-        raise_failures({rank: WriteOutcome(None, CheckpointError.code, text) for rank, text in failed.items()})
+        staging_errors = self.background_consensus.gather_errors(staged.problem)
+        raise_failures({rank: WriteOutcome(None, CheckpointError.code, text) for rank, text in staging_errors.items()})
 
         # Send the metadata to rank 0. Each rank passes a list with one item, its own. The results mean something only
         # on rank 0, where `publish` calls the two `merge_*` functions to combine what has arrived.
@@ -111,9 +114,9 @@ class DiskSaver:
 
         unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
 
-        def publish(written: list[Any]) -> list[Any]:
-            """On rank 0, commit the files that the ranks have `written`. Return the path and the size."""
-            files = [ShardFile(*fields) for fields in written if fields]
+        def publish(fields_by_rank: list[Any]) -> list[Any]:
+            """On rank 0, commit the files that the ranks have written. Return the path and the size."""
+            files = [ShardFile(*fields) for fields in fields_by_rank if fields]
             manifest = Manifest(
                 job=identity.job,
                 name=identity.name,
@@ -140,9 +143,9 @@ class DiskSaver:
 
         try:
             self.save_stage_text = "is being written"
-            written = self._write(unfinished, staged)
+            fields_by_rank = self._write(unfinished, staged)
             self.save_stage_text = "is being committed"
-            final, size = self._run_on_rank_zero(partial(publish, written))
+            final, size = self._run_on_rank_zero(partial(publish, fields_by_rank))
         except CheckpointError:
             self._drop(unfinished)
             raise
@@ -156,11 +159,11 @@ class DiskSaver:
             raise_failures({0: outcome})
         return outcome.returned
 
-    def _begin(self, step: int, needed: int, claim: FencingToken) -> StoragePath:
-        """On rank 0, check the claim, and return the unfinished folder for a checkpoint of `needed` bytes."""
+    def _begin(self, step: int, needed_bytes: int, claim: FencingToken) -> StoragePath:
+        """On rank 0, check the claim, and return the unfinished folder for the checkpoint."""
         if fencing.renew(self.directory, claim):
             self._warn(f"{self.directory} was removed while the job ran; it has been recreated")
-        return commit.begin(self.directory, step, claim.attempt, needed, self._warn)
+        return commit.begin(self.directory, step, claim.attempt, needed_bytes, self._warn)
 
     def _write(self, unfinished: StoragePath, staged: StagedState) -> list[Any]:
         """Wait until all shards are on disk. Rank 0 gets the fields of every rank's ShardFile, where it has one."""
@@ -175,9 +178,11 @@ class DiskSaver:
 
     def _write_own_file(self, unfinished: StoragePath, staged: StagedState) -> Any:
         """Write this rank's file, and return the fields of its ShardFile, or None if it has no shards."""
-        # A name like `step-N.attempt-A`, without `.tmp`, means that the checkpoint is written in place.
+        # A mounted bucket cannot rename folders, so the checkpoint is written in place, in `step-N.attempt-A`. There,
+        # only its creator may see an empty folder. So each rank creates it, unless rank 0 collects the files.
         if isinstance(unfinished, Path) and parse_in_place_name(unfinished.name) and self.collect is None:
-            unfinished.mkdir(exist_ok=True)  # in a mounted bucket, only its creator may see an empty folder
+            unfinished.mkdir(exist_ok=True)
+
         file_fields = None
         if staged.shards or staged.omitted_shards:
             file_fields = get_storage(unfinished).retry(

@@ -55,6 +55,7 @@ def counts_to_search(old_point: float, target: int, end: int | None) -> range:
     """
     points = [old_point, target]
     if end is not None and 2 * target > end:  # a final decay is looked for only in the schedule's second half
+        # In the example, 50 new steps are left, and each is worth 900 / 450 old ones.
         old_steps_left = (end - target) * old_point / target
         points.append(max(end / 2, end - old_steps_left))
     first = math.floor(min(points)) - ROUNDING_STEPS

@@ -17,7 +17,8 @@ class EpochShuffle:
     A new epoch only calls `record_origin`. A resume at batch 30 of an epoch goes like this:
 
     1. The feeder sets `saved`, and calls `load_epoch_start`.
-    2. At the first read, it empties `saved`, and passes the old value to `resume_epoch`.
+    2. At the first read, it takes the state out of `saved`, so that no later epoch uses it. From then on it passes that
+       state as `taken_state`, first to `resume_epoch`.
     3. The sampler draws the epoch's order again.
     4. `restore_sampler` gives the sampler the state that it had at batch 30.
     """
@@ -25,11 +26,15 @@ class EpochShuffle:
     def __init__(self, data: ScriptLoader) -> None:
         *wrappers, inner = data.wrapper_chain
         self.order_state = OrderState(inner, data.sampler, wrappers)
-        """Reads and sets the sampler's state, a dict with its changed "attributes" and its own "generators"."""
+        """Reads and sets the sampler's state: its changed "attributes", its "generators" and wrappers' "counters"."""
         self.origin: dict[str, Any] = {}
         """The sampler's state ("order") and the global generators ("rng") at the start of the current epoch."""
         self.saved: dict[str, Any] = {}
-        """The restored state: the sampler's at the save ("order"), and the "origin" if that was inside an epoch."""
+        """The restored state. After a save at batch 30, it has these keys, and between two epochs no "origin":
+
+            "order"    the sampler's state at batch 30
+            "origin"   {"order": the sampler's state at batch 0, "rng": the global generators at batch 0}
+        """
         self.is_seeded_equally = False
         """Whether the script has seeded torch and the sampler alike on all ranks. The feeder sets it."""
 
@@ -46,16 +51,16 @@ class EpochShuffle:
         """Right after the restore, return the sampler to the start of the saved epoch."""
         self.order_state.load_state_dict(_order_at_epoch_start(self.saved))
 
-    def resume_epoch(self, saved: dict[str, Any]) -> None:
+    def resume_epoch(self, taken_state: dict[str, Any]) -> None:
         """Return the sampler and the global generators to the saved origin, so that the shuffle repeats."""
-        self.origin = saved["origin"]
+        self.origin = taken_state["origin"]
         self.return_to_origin()
 
     def return_to_origin(self) -> None:
         self.order_state.load_state_dict(self.origin["order"])
         rng.apply(self.origin["rng"])
 
-    def restore_sampler(self, saved: dict[str, Any], has_whole_order: bool) -> None:
+    def restore_sampler(self, taken_state: dict[str, Any], has_whole_order: bool) -> None:
         """Once a resumed epoch has its order again, restore what the script has changed in the sampler since.
 
         `has_whole_order` is False for a stream or a very long sampler, whose order is drawn bit by bit. That sampler is
@@ -63,7 +68,7 @@ class EpochShuffle:
         """
         if has_whole_order:
             # The counters of the loader's wrappers, such as Fabric's epoch number, are left as they are.
-            self.order_state.load_state_dict(saved["order"] | {"counters": []})
+            self.order_state.load_state_dict(taken_state["order"] | {"counters": []})
 
     # With another batch size or number of ranks, only a part of `saved` still applies.
 

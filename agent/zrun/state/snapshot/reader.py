@@ -1,7 +1,8 @@
 """Loads tensors from a snapshot.
 
 An *old rank* is one of the attempt that took the snapshot, which may have had another world size. The manifest's
-*catalog* says which old rank has which piece of each tensor.
+*catalog* says which old rank has which piece of each tensor. Each rank corresponds to one old rank: if the job has
+grown from 4 ranks to 8, ranks 1 and 5 both correspond to old rank 1.
 """
 
 from functools import cached_property
@@ -36,8 +37,8 @@ class SnapshotReader(CheckpointReader):
         old_rank = self._rank % self.manifest.world_size
         snapshot = self._snapshot
         part = snapshot.part(old_rank) if isinstance(snapshot, GatheredSnapshot) else snapshot.by_rank[old_rank]
-        note = part.header.get("frozen")
-        return ModelFiles(note["files"] if note else ())
+        frozen_record = part.header.get("frozen")
+        return ModelFiles(frozen_record["files"] if frozen_record else ())
 
     def _hold(self) -> None:
         """No lock is needed: the shim keeps the files open."""
@@ -55,8 +56,8 @@ class SnapshotReader(CheckpointReader):
         old_rank = self._rank % self.manifest.world_size
         if isinstance(self._snapshot, GatheredSnapshot) and catalog is not None:
             stored = self._snapshot.part(old_rank).by_place.get((shard.name, shard.offsets, tuple(shard.local.shape)))
-            # `catalog.own_copy_pieces` means that this old rank's values differed from its peers', as batch-norm statistics do.
-            # Such a copy is used only if the world size is unchanged.
+            # An old rank has an own copy if its values differed from its peers', as batch-norm statistics do. That
+            # copy is used only if the world size is unchanged. Otherwise all ranks get the common one.
             if stored is not None and (self.same_world or not catalog.own_copy_pieces(shard.name, old_rank)):
                 return [stored.chunk]
         return super()._chunks(name, shard)

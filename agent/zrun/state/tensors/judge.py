@@ -32,7 +32,7 @@ class Role(IntEnum):
     OWN = 1
     """It differs, so the rank writes it under a name of its own."""
     DROPPED = 2
-    """It is a broadcast buffer that a lower rank writes."""
+    """It is not written. DDP overwrites this buffer with a lower rank's, which that rank writes."""
 
 
 class ShardVerdict(NamedTuple):
@@ -77,14 +77,14 @@ class Judge:
         """Given one digest for each shared unit, return the units that differ between their holders."""
         self._disputed = set()
         for index, replicas in enumerate(self._replicas):
-            # A holder of broadcast buffers was not asked for a digest, and counts as None.
+            # A rank sends no digest of the buffers that DDP broadcasts, such as batch norm's, and counts as None.
             distinct_digests = {digests[holder.piece.rank].get(str(holder.unit)) for holder in replicas.holders}
             if len(distinct_digests) > 1:
                 self._disputed.add(index)
         return self._units_of(self._replicas[index] for index in self._disputed)
 
     def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[ShardVerdict]]]:
-        """Given the digest of each shard in the disputed units, return the verdicts on all units.
+        """Given the digest of each shard in the differing units, return the verdicts on all units.
 
         A unit gets one verdict for each shard, or a single one that applies to all.
         """
@@ -158,9 +158,12 @@ def _judge(replicas: _Replicas, contents: Sequence[int]) -> list[ShardVerdict]:
 
     verdicts: list[ShardVerdict] = []
     for holder, content in zip(replicas.holders, contents, strict=True):
+        # Content 0 is the lowest holder's.
         role = Role.COMMON if content == 0 and replicas.has_common_form else Role.OWN
         is_lowest = holder is replicas.holders[0]
-        if holder.tag == Replication.FIRST:
+        if (
+            holder.tag == Replication.FIRST
+        ):  # a broadcast buffer was not compared, so no other rank is known to equal it
             if role is Role.COMMON and not is_lowest:
                 role = Role.DROPPED
             verdicts.append(ShardVerdict(role, equal=pack_ranks([holder.piece.rank]), groups=[]))

@@ -30,11 +30,14 @@ from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 EVERY_STEPS: Final = 11
-"""A prime, so that the samples do not keep meeting the script's logging or evaluation."""
+"""The steps from one *sample*, or measured step, to the next.
+
+It is a prime, so that the samples do not keep meeting the script's logging or evaluation.
+"""
 _BUDGET: Final = 0.001
 """The share of the training time that sampling may cost the host. Samples are taken less often to stay within it."""
 _SAMPLES: Final = 3
-"""Their median is published, so that one unusual step changes nothing."""
+"""The median of this many samples is published, so that one unusual step changes nothing."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -58,7 +61,7 @@ class DeviceWaits:
         self._cost_s = 0.0
         """The CPU time that this sample has cost the host."""
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
-        # `hide_from_compiler` keeps torch.compile from tracing the function.
+        """For each of the latest samples, the share of the step that the GPU has waited."""
         self._run_hidden = dynamo.hide_from_compiler(self._run)
 
     @dynamo.never_compile_frame
@@ -109,6 +112,7 @@ class DeviceWaits:
             self._read(step)
 
     def _attach(self, step: int) -> None:
+        """Attach the hooks once the rank has made a collective on a GPU."""
         device = recorder.collective_device()
         if device is None or device.type != "cuda":
             # Look again after steps 2, 4, 8 and 16, and then every EVERY_STEPS.
@@ -136,10 +140,12 @@ class DeviceWaits:
         self._next_at = step + max(EVERY_STEPS, affordable_gap) - 2  # sampling and reading have taken two steps
 
     def _give_up(self) -> None:
+        """Stop measuring for good, without a warning, because a step has more waits than a sample can hold."""
         self._guard.disabled = True
         self._publish(None)
 
     def _disable(self, warning: str) -> None:
+        """Withdraw the result and warn, after the guard has caught an error."""
         self._sample.abandon()
         self._publish(None)
         self._rank.warn(warning)

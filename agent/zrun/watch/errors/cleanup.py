@@ -29,7 +29,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     # Python's audit events announce signals and child processes, such as `os.kill` and `subprocess.Popen`.
     patches.on_audit_events(check)
     # Methods such as `ProcessGroup.barrier` and `Store.set` have no such event. They check when they are looked up,
-    # which adds no frame to the call. The collective recorder cannot do this, because its native form runs no Python.
+    # which adds no frame to the call. zrun's recorder of collectives cannot check, since it may be native code.
     for target in patches.targets(Kind.WRAPPER):
         patches.on_lookup(target, check)
 
@@ -49,7 +49,7 @@ class _Recorder:
         """Handle an exception that is in flight while this thread is about to affect another rank."""
         rank = self._rank
         trace = error.__traceback__
-        # Only the main thread of the rank itself counts, not a forked child, and only until the script is over.
+        # Ignore an exception without a traceback, after the script's end, in a forked child or in another thread.
         if trace is None or rank.has_script_ended or rank.is_forked_child or threading.get_ident() != self._main:
             return
         # An exception for control flow, such as StopIteration, is no failure. Neither is `sys.exit(0)`.

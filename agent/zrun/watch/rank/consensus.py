@@ -28,7 +28,8 @@ class Consensus:
     """Collectives on JSON values. All ranks must create it and call its methods in the same order.
 
     No rank returns from a method before all have called it. Methods raise RuntimeError if a peer dies. An instance
-    created with `background` must be used only outside the training thread. A `lasting` one survives `disconnect`.
+    created with `background` must be used only outside the training thread. A `lasting` one keeps its connections when
+    `disconnect` closes those of the others.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class Consensus:
         `meeting` shows the watchdog that the training thread waits for other ranks.
         """
         channel = self._channel
-        if channel is None:
+        if channel is None:  # this is the only rank
             return own
 
         self._exchange_count += 1
@@ -131,7 +132,6 @@ class Consensus:
         return json.loads(text)
 
     def gather_integers(self, number: int) -> list[int]:
-        """Gather one integer per rank."""
         return self.gather(int(number))
 
     def all_reduce_max(self, values: Sequence[float]) -> list[float]:
@@ -154,6 +154,7 @@ class Consensus:
 
 
 def _first(messages: list[bytes]) -> bytes:
+    """Combine messages by keeping this rank's own, so that rank 0's is the one that travels down the tree."""
     return messages[0]
 
 

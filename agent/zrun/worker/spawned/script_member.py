@@ -21,23 +21,26 @@ class ScriptMembership:
         self.pid = os.getpid()
         self._script = script
         self._lock: SaverLock | None = None
+        """Set while the script is in a group. It detects whether another group saves at the same time."""
 
     def prepare(self) -> None:
-        """Do nothing, because the script is set up."""
+        """Do nothing. Unlike a worker, the script has had zrun's hooks since its start."""
 
     def join(self, _reads: list[str]) -> None:
         from zrun.watch.collectives import recorder
 
         script = self._script
         distributed = sys.modules["torch.distributed"]
-        number = distributed.get_rank()
+        rank_in_group = distributed.get_rank()
         size = distributed.get_world_size()
         # Nothing changes if the job has several ranks anyway, or if the group has no other member.
         if script.world_size > 1 or size == 1:
             return
-        if number != 0:
+        if rank_in_group != 0:
             if script_children.living_workers():
-                script.warn(f"the script is rank {number} of its group, and not rank 0, so its workers are not watched")
+                script.warn(
+                    f"the script is rank {rank_in_group} of its group, and not rank 0, so its workers are not watched"
+                )
             return
 
         recorder.count_anew(script)  # the new peers number their collectives from 1, so the script must too

@@ -29,7 +29,7 @@ _CRASHED: Final = 1
 
 @dataclass(eq=False, slots=True)
 class Guest:
-    """A launch that is being served. It is dismissed when its takeover process or the server wants that to end."""
+    """A launch that is being served. It is *dismissed* when its takeover process hangs up, or the server closes."""
 
     folder: RunFolder
     port: int
@@ -67,7 +67,7 @@ class GuestServer:
         self._is_closing = False
 
     async def __aenter__(self) -> Self:
-        with suppress(OSError):  # each launch then starts processes of its own
+        with suppress(OSError):  # without this socket, each launch starts a coordinator and an agent of its own
             self._listener.bind(self._address)
             self._listener.listen()
             self._listener.setblocking(False)

@@ -14,6 +14,7 @@ class Cause(Enum):
     SHARED_MEMORY = auto()
     OPEN_FILES = auto()
     MAPPINGS = auto()
+    """A process has reached the kernel's limit on memory mappings."""
     LOCKED_MEMORY = auto()
     NETWORK_ADAPTER = auto()
     DISK = auto()
@@ -54,10 +55,11 @@ class Sign(Enum):
     """The DataLoader's workers hold a considerable part of the host memory."""
     IN_LOADER = auto()
     IN_TRAINER = auto()
+    """The traceback passes through Hugging Face's Trainer."""
     WORKING = auto()
     """A hang repeats or has met the script's timeout, and the rank that the others waited for was at work."""
     UNPROVED = auto()
-    """A hang repeats, and one of zrun's limits has ended it."""
+    """A hang repeats, and a timeout of zrun's has ended it, without a proof such as a deadlock."""
     BAD_SAMPLE = auto()
     """The failure repeats, on a sample that is not known to be training data."""
     NO_INODES = auto()
@@ -72,8 +74,10 @@ class Sign(Enum):
 
 @dataclass(slots=True)
 class Evidence:
+    """An incident in these terms: `ERROR`, `STEP` and `{REPEATS}` for a ValueError that has ended two attempts."""
+
     cause: Cause
     when: When
     signs: set[Sign | Filler] = field(default_factory=set)
     template_values: dict[str, str] = field(default_factory=dict)
-    """The figures, places and names of settings that go with the signs."""
+    """The figures, places and names of settings that fill the gaps in the advice's text."""

@@ -30,6 +30,7 @@ def track_setup(context: EventContext, node: Member) -> None:
     job = context.job
     if job.latest_attempt is None or node.attempt != job.attempt:
         return
+    # The node is past its setup commands. Later attempts skip them, unless its agent has restarted.
     if node.doing in {Doing.STARTING, Doing.RUNNING, Doing.FINISHED} and job.stage in TRAINING:
         job.setup_done[node.name] = node.boot
     if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
@@ -57,11 +58,11 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if current is None or event.attempt != current.number:
         return
 
-    # A repeated event matters only if it brings the first step or the resumed step, which the earlier one lacked.
-    looked_stepless = current.first_step == 0 and event.first_step != 0
-    is_resume_news = current.resumed_step is None and bool(event.resumed_step)
+    # A repeated event is ignored unless it brings the first step or the resumed step, which the earlier one lacked.
+    brings_first_step = current.first_step == 0 and event.first_step != 0
+    brings_resumed_step = current.resumed_step is None and bool(event.resumed_step)
     is_correction = current.started_at is not None
-    if is_correction and not (looked_stepless or is_resume_news):
+    if is_correction and not (brings_first_step or brings_resumed_step):
         return
 
     # The tier is where the state came from.
@@ -79,7 +80,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if is_correction:
         correct_cost(context, current, origin)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
-        return
+        return  # the job is running already, or has moved on, as to a stop
     record_recovery(context, origin)
     context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
 
@@ -106,12 +107,12 @@ def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, ti
     """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
     if event.resumed_step:
         previous = job.attempts[-2] if len(job.attempts) > 1 else current
-        is_clean = (
+        follows_clean_stop = (
             previous is not current
             and previous.outcome != "fault"
             and previous.highest_completed_step == event.resumed_step
         )
-        checks = describe_checks(current.resume_checks, after_clean_stop=is_clean)
+        checks = describe_checks(current.resume_checks, after_clean_stop=follows_clean_stop)
         return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
         return "is running; its steps are not watched"
@@ -142,6 +143,7 @@ def _credit_previous_attempt(context: EventContext, current: AttemptRecord) -> N
     """
     earlier = [attempt for attempt in context.job.attempts if attempt.number < current.number]
     step = current.resumed_step or 0
+    # A checkpoint that the user has chosen says nothing about how far the previous attempt got.
     resumes_from_newest = current.resume == "auto" and current.rollback_step is None
     if earlier and resumes_from_newest and step > max(attempt.completed for attempt in earlier):
         record_step(earlier[-1], step)
@@ -191,6 +193,7 @@ def finish_if_done(context: EventContext) -> None:
     last_step = current.resumed_step if only_resumed else current.last_step
     step = f" at step {last_step}" if last_step else ""
     warnings = [text for node in members(job) for text in node.warned]
+    # A warning names a rank that the agent had to terminate after its script's end, so it did not end "by itself".
     ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
     context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *warnings, *_describe_failed_saves(job)]))
 

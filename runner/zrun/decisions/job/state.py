@@ -37,12 +37,12 @@ from zrun.wire.risks import ResumeRisk
 Outcome = Literal["fault", "finished", "stopped", "preempted"]
 
 LARGE_NODES: Final = 16
-"""An attempt with this many nodes is checked less often while it advances, because each check reads all its rows."""
+"""An attempt with this many nodes is checked less often while it advances, because each check reads all heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAssignment:
-    """A node's assignment to an attempt. `boot` identifies the agent incarnation that received it."""
+    """A node's assignment to an attempt. `boot` identifies the *incarnation*, or start, of the agent that got it."""
 
     node: str
     boot: str
@@ -52,7 +52,7 @@ class NodeAssignment:
     """The agent's peer port when the attempt was created."""
     devices: Devices = None
     nproc: int = 0
-    """The node's number of ranks if any node of the attempt has another than the job's, otherwise 0."""
+    """The node's number of ranks, or 0 if all nodes of the attempt have the number that the job specifies."""
     host: str = ""
 
 
@@ -118,6 +118,7 @@ class Member:
     stopped_at: int | None = None
     """The common step at which all its ranks obeyed a stop request."""
     saved_at: int | None = None
+    """A step too, and not a time: that at which its ranks have saved."""
     step: int = 0
     """The newest step that all its ranks have completed."""
     leaving_in_s: float | None = None
@@ -317,7 +318,7 @@ class AttemptRecord(_AssignmentCache):
 
     @property
     def end_unseen(self) -> bool:
-        """The coordinator and all agents were lost together, so it may have got much further than `highest_completed_step`."""
+        """Whether the coordinator and all agents were lost together, so that it may have got further than recorded."""
         return 0 < len(self.missing_since_launch) == len(self.assignments)
 
     @property
@@ -591,7 +592,7 @@ class Job:
 
     # What the user has asked for at a resume.
     rollback_step: int | None = None
-    """The checkpoint that the next attempt goes back to. Cleared with `resume`."""
+    """The checkpoint that the next attempt goes back to. It is cleared when the field `resume` is reset."""
     skipped_batches: list[str] = field(default_factory=list)
     """Skipped at the user's request. Unlike a quarantine, this has no budget and is never lifted."""
 
@@ -619,6 +620,8 @@ class Job:
     """The batches and samples that later attempts leave out."""
     quarantine_lifted: list[str] = field(default_factory=list)
     """Those that are used again, because the error has come without them too."""
+
+    # Its setup commands.
     setup_done: dict[str, str] = field(default_factory=dict)
     """The agent incarnation that ran the setup commands on each node. A rebooted node may have an empty disk."""
 

@@ -25,10 +25,10 @@ def attribute_to_hardware(verdict: Verdict, failures: Sequence[Failure], unhealt
         return verdict
 
     # A device's error spreads to its peers, which may report it first.
-    if broken := next((failure for failure in failures if failure.code == ErrorCode.DEVICE_HARDWARE), None):
-        return blame_node(verdict, broken.node, broken.headline())
+    if device_failure := next((failure for failure in failures if failure.code == ErrorCode.DEVICE_HARDWARE), None):
+        return blame_node(verdict, device_failure.node, device_failure.headline())
 
-    # If the verdict points to no node as the cause, any unhealthy one may be it. Take the first by name.
+    # If the verdict names a culprit, only that node's health counts. Otherwise blame the first unhealthy one by name.
     node = verdict.node if names_culprit(verdict) else min(unhealthy, default=None)
     if node is not None and node in unhealthy:
         return blame_node(verdict, node, unhealthy[node])

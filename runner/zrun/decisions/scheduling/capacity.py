@@ -12,6 +12,7 @@ from zrun.spec.job import Resources
 Devices = tuple[int, ...] | None
 """GPU indexes on a node. None means exclusive use of all its GPUs."""
 WHOLE_NODE: Final = Resources()
+"""The request of a job that sets no `resources`."""
 GIB: Final = 1 << 30
 
 
@@ -24,9 +25,9 @@ class NodeCapacity:
     memory_bytes: int = 0
     shm_bytes: int = 0
     unavailable_reason: str = ""
-    """Why no job may start on the node now."""
+    """Empty if jobs may start on the node now."""
     is_expected_back: bool = False
-    """The node is only briefly unavailable, so it still counts toward reservations."""
+    """The node is only briefly unavailable, so it may still be reserved for a waiting job."""
 
 
 @dataclass(slots=True)
@@ -40,7 +41,6 @@ class FreeCapacity:
     shm_bytes: int = 0
     jobs: tuple[str, ...] = ()
     is_exclusive: bool = False
-    """One job has exclusive use of the node."""
 
     @classmethod
     def of(cls, capacity: NodeCapacity) -> "FreeCapacity":
@@ -52,6 +52,7 @@ class FreeCapacity:
             return f"{', '.join(self.jobs)} {'has exclusive use' if self.is_exclusive else 'is using it'}"
 
         shortages: list[str] = []
+        # Without `resources.gpus`, the job needs all of the node's GPUs.
         if need.gpus is None and len(self.free_gpus) < self.capacity.gpus:
             shortages.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
         elif need.gpus is not None and need.gpus > len(self.free_gpus):
@@ -66,7 +67,7 @@ class FreeCapacity:
         return "; ".join(shortages)
 
     def take(self, job: str, need: Resources, devices: Devices = None) -> Devices:
-        """Allocate resources to a job and return its GPUs. `devices` are the GPUs that it already holds."""
+        """Allocate resources to a job and return its GPUs, or None for all. A running job passes its `devices`."""
         if devices is None and need.gpus is not None:
             devices = tuple(self.free_gpus[: need.gpus])
         self.free_gpus = [] if devices is None else [index for index in self.free_gpus if index not in devices]

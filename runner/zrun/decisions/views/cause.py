@@ -41,7 +41,7 @@ _IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid
 def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str, list[str]]:
     """Return the sentence and the reasons. `nodes` are those of the ranks that failed."""
     verdict = incident.verdict
-    if verdict is None or incident.suspicion:
+    if verdict is None or incident.suspicion:  # the cause is not known yet, or a hang was only suspected
         return "", []
     if verdict.paths:  # the ranks have taken different paths through the script
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
@@ -115,7 +115,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
     stall = incident.suspected  # what the hang detector has seen, if anything
     failure = verdict.failure
     if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
-        # `template_values["timeout"]` is " of " and the duration, or "" if that is unknown.
+        # The inserted value is " of " and the duration, or "" if that is unknown.
         timeout = f"the script's collective timeout{evidence.template_values['timeout']}"
         if failure is not None and has_timed_out(failure):
             return f"{who} waited for other ranks until {timeout}"
@@ -125,6 +125,7 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
 
     if stall is None:
         return None
+    # No single rank has stayed away, as in a deadlock in which all wait in collectives.
     if verdict.rank is None or stall.kind not in _HANGS_OUTSIDE_COLLECTIVE:
         return f"the job hung: {_without_ids(incident.headline)}"
     # After a long hang, the incident's headline is the verdict's followed by "; ended after ...".

@@ -42,10 +42,10 @@ class _CrcHasher:
 
     def update(self, data: memoryview, /) -> None:
         while data:
-            part = data[: _PIECE_BYTES - self.size % _PIECE_BYTES]
-            self.crc = _CrcHasher.crc32(part, self.crc)
-            self.size += len(part)
-            data = data[len(part) :]
+            within_piece = data[: _PIECE_BYTES - self.size % _PIECE_BYTES]
+            self.crc = _CrcHasher.crc32(within_piece, self.crc)
+            self.size += len(within_piece)
+            data = data[len(within_piece) :]
             if self.size % _PIECE_BYTES == 0:
                 self.sums += self.crc.to_bytes(4, "little")
                 self.crc = 0
@@ -107,13 +107,14 @@ class Part(NamedTuple):
 class SplitCheck:
     """Verifies `size` bytes whose `parts` may be hashed concurrently. Raises ValueError for an unknown algorithm.
 
-    All parts but the last have at least `min_part` bytes. Only CRCs can be split; other digests have one part.
+    All parts but the last have `min_part` bytes, rounded up to whole 4 MiB pieces. Only CRCs can be split; other
+    digests have one part.
     """
 
     def __init__(self, wanted: str, size: int, min_part: int) -> None:
         algorithm, _, self._wanted = wanted.partition(":")
         pieces_per_part = (min_part + _PIECE_BYTES - 1) // _PIECE_BYTES
-        # With `size + 1`, which is never 0, one part covers all the data.
+        # Another algorithm gets one part for all the data. The `+ 1` keeps the step of the `range` below from being 0.
         part_bytes = pieces_per_part * _PIECE_BYTES if algorithm == _CRC_ALGORITHM else size + 1
         # Even empty data gets one part.
         self.parts = [

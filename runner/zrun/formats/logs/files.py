@@ -106,7 +106,8 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
         while unread_end > lowest:
             start = max(lowest, unread_end - _BLOCK)
             file.seek(start)
-            # For b"a\nb\nc", only b is a whole line. `head` (a) began in an earlier block, and c begins `pending`.
+            # In the block b"a\nb\nc", only b is surely a whole line. `head` (a) may have begun earlier in the file,
+            # and c is the beginning of the line in `pending`.
             head, *lines = file.read(unread_end - start).split(b"\n")
             unread_end = start
 
@@ -136,7 +137,7 @@ def tail(
         if count is not None and len(lines) >= count:
             break
         line = parse(raw)
-        if oldest and str(line.get("ts") or oldest) < oldest:
+        if oldest and str(line.get("ts") or oldest) < oldest:  # a line without a timestamp never ends the reading
             break
         if keep(line):
             lines.append(line)
@@ -173,7 +174,7 @@ def _find_error_offsets(file: Any) -> Iterator[int]:
         # The caller reads from the same file between two yields, so the position must be set each time.
         file.seek(block_offset + len(partial_line))
         block = partial_line + file.read(_SEARCHED)
-        if len(block) == len(partial_line):
+        if len(block) == len(partial_line):  # the end of the file
             return
 
         lines_end = block.rfind(b"\n") + 1

@@ -26,7 +26,7 @@ _NAMES: Final = frozenset(
         # a job's place in its scheduler
         *("JOB_ID", "JOB_COMPLETION_INDEX", "PE_HOSTFILE", "INVOCATION_ID", "JOURNAL_STREAM", "HYDRA_BOOTSTRAP"),
         *("POD_NAME", "POD_IP", "POD_UID", "NODE_NAME", "NODE_IP", "HOST_IP", "HOSTNAME", "HOST"),
-        # how ranks meet. RANK is missing, because it is also the usual name of an adapter's size.
+        # how ranks meet. RANK is missing, because a sweep may use it for the rank of a LoRA adapter.
         *("MASTER_ADDR", "MASTER_PORT", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "NNODES", "NODE_RANK", "LOCAL_RANK"),
         *("GROUP_RANK", "ROLE_RANK", "CROSS_RANK", "RDZV_ID", "RDZV_ENDPOINT"),
         # devices and threads
@@ -59,12 +59,17 @@ _NAMES: Final = frozenset(
 
 def identifying_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are part of a command's identity."""
-    prefixes = (*_PREFIXES, *_kubernetes_services(variables))
-    names = _NAMES | _shared_names(variables)
-    return {name: value for name, value in variables.items() if name not in names and not name.startswith(prefixes)}
+    ignored_prefixes = (*_PREFIXES, *_kubernetes_services(variables))
+    ignored_names = _NAMES | _shared_names(variables)
+    return {
+        name: value
+        for name, value in variables.items()
+        if name not in ignored_names and not name.startswith(ignored_prefixes)
+    }
 
 
 def never_counts(name: str) -> bool:
+    """Whether the variable is left out of a command's identity in every environment."""
     return name in _NAMES or name.startswith(_PREFIXES)
 
 
@@ -83,7 +88,7 @@ def _shared_names(variables: Mapping[str, str]) -> set[str]:
 
 
 def _kubernetes_services(variables: Mapping[str, str]) -> list[str]:
-    """Return the prefixes under which Kubernetes describes the namespace's services to a pod."""
+    """Return the prefixes under which Kubernetes describes services to a pod, such as REDIS_SERVICE_ and REDIS_PORT."""
     if "KUBERNETES_SERVICE_HOST" not in variables:
         return []
     services = [name.removesuffix("_SERVICE_HOST") for name in variables if name.endswith("_SERVICE_HOST")]

@@ -43,8 +43,10 @@ def find_unused(spec: JobSpec, way: Way, allocated: int = 0) -> list[str]:
 def find_unused_in_front(fields: Sequence[str]) -> list[str]:
     """Return the warnings for `--set` where zrun stands in front of a launcher's command, without a job file.
 
-    The command is then no job itself. Only `launcher` and the fields that its launches inherit take effect.
+    An example is `zrun torchrun train.py`. The command is then no job itself, so only `launcher` and the fields that
+    its launches inherit take effect.
     """
+    # A duration's attribute ends in `_s`, unlike the field that the user writes.
     used = {name.removesuffix("_s") for name in INHERITED_FIELDS} | {"launcher"}
     unused = [field for field in fields if field.partition(".")[0] not in used]
     return _describe(list(fields), [(unused, "zrun runs this command as it is; use a job file")])
@@ -70,7 +72,7 @@ def _by_way(spec: JobSpec, way: Way) -> Iterator[Rule]:
         yield ("slurm", "image", "resources.cpus"), "this launch requests no nodes from a scheduler"
     if way is Way.KUBERNETES:
         yield ("slurm",), "the job runs on Kubernetes"
-    if way is Way.LOCAL and spec.nodes_min == 1:  # a job that needs more nodes says how to add them
+    if way is Way.LOCAL and spec.nodes_min == 1:  # a job that needs more nodes gets another message, on how to add them
         yield (_SPARES, _RANGE), "this launch starts only one node; see --on and --coordinator"
 
 
@@ -86,7 +88,7 @@ def _by_size(spec: JobSpec, allocated: int) -> Iterator[Rule]:
 
     hosts = set(spec.placement.hosts) - set(spec.placement.exclude)
     for count, source in ((len(hosts), "placement.hosts"), (allocated, "the Slurm allocation")):
-        if 0 < count <= spec.nodes_max:
+        if 0 < count <= spec.nodes_max:  # 0 means that the job has no such list or allocation
             yield (_SPARES,), f"{source} has no node to spare"
     if 0 < len(hosts) <= spec.nodes_min:
         yield (_RANGE,), "placement.hosts has only the nodes that the job needs at least"

@@ -1,4 +1,4 @@
-"""The console process of the torchrun form: receives the ranks' output from the shim and writes it out.
+"""The console process of `zrun --nproc-per-node ...`: receives the ranks' output from the shim and writes it out.
 
 It is separate from the command so that output flows while the command is suspended, and torchrun's log files are still
 written after the terminal has closed. Run as `python -m zrun.launch.streams.console_process LISTENER CONTROL LAYOUT`.
@@ -57,6 +57,7 @@ class ConsoleProcess:
         self._received_bytes = self._written_bytes = 0
 
         self._job_pid = 0
+        """The process that runs the job, or 0 until the command has named it. More shims may connect while it lives."""
         self._paused = False
         self._has_seen_rank = False
         self._ending = False
@@ -84,7 +85,8 @@ class ConsoleProcess:
     def _timeout_s(self) -> float:
         if self._ending:
             return 0
-        return _TICK_S / 20 if self._paused else _TICK_S  # no event tells that the backlog has shrunk
+        # While the shims are paused, look more often, because no event tells that the backlog has shrunk.
+        return _TICK_S / 20 if self._paused else _TICK_S
 
     def _is_abandoned(self) -> bool:
         """Whether the command, the shims and the job's process have all gone."""
@@ -133,7 +135,7 @@ class ConsoleProcess:
             self._ending = request.get("end", self._ending)
 
     def _limit_backlog(self) -> None:
-        """Pause the shims while too much output is unwritten, and resume them once half of the limit is left."""
+        """Pause the shims once the unwritten output exceeds the limit, and resume them when it is down to half."""
         backlog = self._received_bytes - self._written_bytes
         paused = backlog > (BACKLOG_BYTES // 2 if self._paused else BACKLOG_BYTES)
         if paused != self._paused:
@@ -146,6 +148,7 @@ class ConsoleProcess:
             try:
                 task = self._work.get(timeout=_TICK_S)
             except queue.Empty:
+                # The router holds back bytes that may begin one of zrun's step markers. After a pause, they do not.
                 self._router.flush_partial_markers()
                 continue
             if task is None:

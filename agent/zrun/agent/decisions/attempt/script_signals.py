@@ -10,7 +10,7 @@ from typing import Final
 from zrun.agent.decisions.rank import WorkerRecord
 
 _COMMAND_S: Final = 2.0
-"""A command still counts as running for this long after it was last seen."""
+"""A subprocess of the script, such as `pkill`, still counts as running for this long after it was last seen."""
 _STOPS_WITHIN_S: Final = 1.0
 """A rank may still write heartbeats for this long after the script has paused it."""
 ENDING_SIGNALS: Final = frozenset({"SIGTERM", "SIGKILL", "SIGINT"})
@@ -24,7 +24,7 @@ class ScriptSignals:
     ending_signals: set[str] = field(default_factory=set)
     """Those of ENDING_SIGNALS that it has sent to a child. If there are any, it is ending the group."""
     other_signals: set[str] = field(default_factory=set)
-    """The signals that the script has probably sent as messages, or to other processes."""
+    """Those that it has sent to a child as a message, such as SIGUSR1, or to several processes at once."""
     self_senders: set[int] = field(default_factory=set)
     """The ranks that have sent a signal to themselves."""
     paused_at: dict[int, float] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class ScriptSignals:
         elif pid in (child.pid for child in children):
             signals = self.ending_signals if name in ENDING_SIGNALS else self.other_signals
             signals.add(name)
-        elif not pid:
+        elif not pid:  # the children may or may not be among the receivers
             self.other_signals.add(name)
 
     def explain_death_by(self, name: str) -> bool:
@@ -59,7 +59,7 @@ class ScriptSignals:
         return was_sent or (bool(self.ending_signals) and name != "SIGKILL")
 
     def is_paused(self, member: WorkerRecord) -> bool:
-        """A later heartbeat shows that the rank has continued, even if zrun has not seen the signal for that."""
+        """Whether the script has paused the rank. A later heartbeat shows that zrun has missed a SIGCONT."""
         if member.rank not in self.paused_at:
             return False
         return (
@@ -75,7 +75,7 @@ class ScriptCommands:
     """
 
     awaited_unix: float | None = None
-    """When the script started its last command, or None unless it waits for that command's end."""
+    """When the script started its last command, if it waits for that command's end. Otherwise None."""
     since_unix: float = 0.0
     until_unix: float = 0.0
     """The latest period in which commands of the script are known to have run."""

@@ -23,13 +23,16 @@ _MAX_DEPTH_IN_SET: Final = 48
 
 
 def view_set(value: Any, view_of: Callable[[Any], View], held: Mapping[int, str]) -> View:
-    """View a set. `view_of` views any other value, and `held` names the models' objects by id."""
+    """View a set. `view_of` views any other value.
+
+    `held` has a name for each object that belongs to a model, by its id. That name stands for the object's contents.
+    """
     encoded = [atoms.encode(item) for item in value]
     if any(item is MISSING for item in encoded):  # some member is not an atom
         members = _SetMembers(view_of, held, value)
         return View(Kind.FIXED, shape=sorted(map(members.describe, value)))
 
-    # Numbers hash alike in every process, so their order can be restored. Strings do not.
+    # Numbers hash alike in every process, so their order can be restored. Strings do not, so they are stored sorted.
     has_fixed_order = all(isinstance(leaf, Number) for leaf in digests.leaves(list(value)))
     return View(Kind.SET, shape=name_of(type(value)), content=encoded if has_fixed_order else sorted(encoded, key=repr))
 

@@ -84,7 +84,7 @@ def engine_name(models: Iterable[nn.Module]) -> str | None:
 
 
 def needs_adapter(value: Any) -> bool:
-    """Whether the object belongs to an engine that is known to hide state."""
+    """Whether the object has no adapter, although it belongs to an engine that is known to hide state."""
     kind: type = type(value)
     return _adapter_class(kind) is None and any(
         name.startswith(_NEED_ADAPTER) or name.endswith("FullyShardedDataParallel")

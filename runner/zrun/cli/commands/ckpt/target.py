@@ -29,8 +29,10 @@ def resolve_directory(where: str | None) -> StoragePath:
             location = parse_location(where)
         except ValueError as error:
             raise UsageError(str(error)) from error
+        # Only a single checkpoint has a manifest. Its parent is the checkpoint directory.
         return location.parent if get_storage(location).exists(location / manifest.MANIFEST) else location
 
+    # A job's id has no slash, so such an argument is a path even if it does not exist.
     if where is not None and (Path(where).is_dir() or "/" in where):
         path = Path(where)
         if not path.is_dir():
@@ -38,7 +40,6 @@ def resolve_directory(where: str | None) -> StoragePath:
         # Only a run directory has this file.
         if (path / "spec.json").is_file():
             return _run_checkpoint_dir(path)
-        # If the path is a single checkpoint, use its parent.
         return path.parent if (path / manifest.MANIFEST).is_file() else path
     return _run_checkpoint_dir(find(where).local_folder().root)
 
@@ -72,6 +73,7 @@ def select_checkpoint(directory: StoragePath, where: str | None, step: int | Non
     """Select the checkpoint of `step`, or the one that `where` points to, or the newest complete one."""
     checkpoints = scan(directory)
     if step is None and where is not None:
+        # `where` may end in the name of one checkpoint's folder.
         named = [
             checkpoint for checkpoint in checkpoints if checkpoint.path.name == where.rstrip("/").rpartition("/")[2]
         ]
@@ -80,7 +82,7 @@ def select_checkpoint(directory: StoragePath, where: str | None, step: int | Non
         complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
         if not complete:
             raise NotFoundError(f"no complete checkpoint in {directory}", "see `zrun ckpt ls` for the reasons")
-        return complete[0]
+        return complete[0]  # `scan` lists the newest first
     return find_step(directory, checkpoints, step)
 
 

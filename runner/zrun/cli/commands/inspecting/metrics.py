@@ -61,13 +61,17 @@ def metrics(
 
 def _check_known(wanted: dict[str, set[Any]], records: Iterator[Record]) -> None:
     """Raise NotFoundError unless each wanted metric, rank and attempt occurs. Reads no further than needed."""
-    seen: dict[str, set[Any]] = {kind: set() for kind in wanted}
-    # `kind` is the first of "metric", "rank" and "attempt" of which a wanted value has not been seen yet.
-    while kind := next((kind for kind in wanted if not wanted[kind] <= seen[kind]), None):
+    seen: dict[str, set[Any]] = {filter_name: set() for filter_name in wanted}
+    # Read on while something is missing. With `--rank 3`, `filter_name` is "rank" until a record of rank 3 has come.
+    while filter_name := next(
+        (filter_name for filter_name in wanted if not wanted[filter_name] <= seen[filter_name]), None
+    ):
         if (record := next(records, None)) is None:
-            listed = console.one_line(", ".join(map(str, sorted(seen[kind])[:_MOST_LISTED])))
-            missing = min(wanted[kind] - seen[kind])
-            raise NotFoundError(f"there are no values of {kind} {missing!r}", f"{kind}s with values: {listed}")
+            listed = console.one_line(", ".join(map(str, sorted(seen[filter_name])[:_MOST_LISTED])))
+            missing = min(wanted[filter_name] - seen[filter_name])
+            raise NotFoundError(
+                f"there are no values of {filter_name} {missing!r}", f"{filter_name}s with values: {listed}"
+            )
         seen["metric"].update(record.values)
         seen["rank"].add(record.rank)
         seen["attempt"].add(record.attempt)
@@ -91,16 +95,16 @@ def _write_csv(select: Callable[[], Iterator[Record]]) -> None:
     """
     names = dict.fromkeys(name for record in select() for name in record.values)
     used_titles = {*_FIXED_COLUMNS, *names}
-    head = []
+    metric_titles = []
     for name in names:
         title = name
-        # A metric may have the name of a fixed column, such as `step`.
+        # A metric may have the name of a fixed column. The metric `step` gets the title `step_`.
         while name in _FIXED_COLUMNS and title in used_titles:
             title += "_"
-        head.append(_text_cell(title))
+        metric_titles.append(_text_cell(title))
 
     writer = csv.writer(sys.stdout, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
-    writer.writerow([*_FIXED_COLUMNS, *head])
+    writer.writerow([*_FIXED_COLUMNS, *metric_titles])
     for record in select():
         if not record.values.keys() <= names.keys():
             break

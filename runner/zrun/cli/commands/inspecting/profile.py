@@ -19,7 +19,7 @@ from zrun.wire.profile import PENDING, Operator, Profile
 _POLL_S: Final = 0.2
 _FIRST_REPLY_S: Final = 20.0
 _NEXT_REPLY_S: Final = 1000.0
-"""The longest wait in a state once the agent has replied. A live agent gives up sooner, and reports that."""
+"""The longest wait for a request's next state once the agent has replied. A live agent gives up sooner, and says so."""
 _QUIET_S: Final = 3.0
 """A shorter wait is not announced."""
 _WAITS_FOR: Final = {"asked": "its agent", "waiting": "the end of a step", "recording": "the recording"}
@@ -36,8 +36,8 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
 
     A job on GPUs may stay slower afterwards, until it restarts.
     """
-    if (state := target.read_verdict()["state"]) in FINAL:
-        raise UnreachableError(f"{target.job} has finished ({state})", "only a running job can be profiled")
+    if (job_state := target.read_verdict()["state"]) in FINAL:
+        raise UnreachableError(f"{target.job} has finished ({job_state})", "only a running job can be profiled")
     with target.live_client() as client:
         request = client.send_command(target.job, "profile", {"rank": rank, "steps": steps})
         recording = _wait(client, target, msgspec.convert(request, Profile))
@@ -94,9 +94,9 @@ def describe_profile(profile: Profile) -> Iterator[str]:
         yield "the job may stay slower until `zrun restart`, because torch can leave CUDA's profiler attached"
 
 
-def _table(title: str, operators: Sequence[Operator], seconds: float) -> Iterator[str]:
+def _table(title: str, operators: Sequence[Operator], total_s: float) -> Iterator[str]:
     if operators:
         yield ""
         yield f"{'own time':>11} {'share':>6} {'calls':>7}  {title}"
     for entry in operators:
-        yield f"{1000 * entry.seconds:8.1f} ms {entry.seconds / (seconds or 1):6.1%} {entry.calls:7}  {entry.name[:90]}"
+        yield f"{1000 * entry.seconds:8.1f} ms {entry.seconds / (total_s or 1):6.1%} {entry.calls:7}  {entry.name[:90]}"

@@ -40,7 +40,6 @@ _FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault
 _NOT_FAILED: dict[str, str] = {FailureKind.ENDED_BY_US: "ended", FailureKind.EARLY: "exited early"}
 """The word for a rank in the state "failed", if its kind of exit is no failure of its own."""
 _LONGEST = 280
-"""Maximum length of a message line."""
 
 
 @job_command
@@ -152,13 +151,14 @@ def _resume_point(view: StatusView) -> list[str]:
     if (point := view["resume_point"]) is None:
         return []
 
-    # A `condition` is set if the job's state may be out of date, and `live` if a coordinator has just answered.
+    # A `condition` replaces a stored state that may be out of date: it is INTERRUPTED if the job's processes have died.
+    # The view is `live` if a coordinator has just answered.
     subject = "a fault now would make the job"
     if view["state"] in FINAL or view["condition"] == INTERRUPTED:
         subject = "the job would"
-    elif "slurm_job" in view and not view["condition"]:  # with a condition, its processes may be alive
+    elif "slurm_job" in view and not view["condition"]:  # it is known to wait for Slurm, and has no processes
         subject = "in its next allocation, the job would"
-    elif "slurm_job" in view or not view["live"]:  # verdict.json knows nothing of snapshots
+    elif "slurm_job" in view or not view["live"]:  # the point comes from verdict.json, which knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
     texts = [describe_resume_point(point, subject), *describe_losses(point)]
     return [console.one_line(text, 2 * _LONGEST) for text in texts]
@@ -188,7 +188,7 @@ def _newest_checkpoint(view: StatusView) -> list[str]:
 
 def _format_counters(view: StatusView) -> list[str]:
     restarts = view["restarts"]
-    # `used` also counts the attempts that were asked for. Those are shown apart, as resumes.
+    # `used` also counts the attempts that the user asked for, as with `zrun resume`. Those are shown apart.
     resumes = sum(attempt["began_because"] == "asked for" for attempt in view["attempts"])
     counts = {"restart": restarts["used"] - resumes, "resume": resumes}
     parts = [f"attempt {view['attempt']}"] if view["attempt"] else []
@@ -215,10 +215,10 @@ def _usage(nodes: list[NodeStatus]) -> list[str]:
     if on_gpu := max(rank["gpu_bytes"] or 0 for rank in ranks):
         parts.append(f"{console.size(on_gpu)} of GPU memory between steps")
     # For a resource with a limit, show the rank or node that is closest to it.
-    files = min(ranks, key=lambda rank: rank["open_files_limit"] - rank["open_files"])
-    parts.append(f"{files['open_files']:,} of {files['open_files_limit']:,} open files")
-    shm = min(node_usages, key=lambda usage: usage["shm_limit_bytes"] - usage["shm_bytes"])
-    in_shm = f"{console.size(shm['shm_bytes'])} of {console.size(shm['shm_limit_bytes'])}"
+    fullest_rank = min(ranks, key=lambda rank: rank["open_files_limit"] - rank["open_files"])
+    parts.append(f"{fullest_rank['open_files']:,} of {fullest_rank['open_files_limit']:,} open files")
+    fullest_node = min(node_usages, key=lambda usage: usage["shm_limit_bytes"] - usage["shm_bytes"])
+    in_shm = f"{console.size(fullest_node['shm_bytes'])} of {console.size(fullest_node['shm_limit_bytes'])}"
     return [f"a rank uses up to {', '.join(parts)}; /dev/shm holds {in_shm}"]
 
 
@@ -289,14 +289,14 @@ def _ranks(view: StatusView) -> list[str]:
     return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 
 
-def _condition(rank: RankStatus, node: NodeStatus, end: str) -> str:
-    """Return the word for a rank in the `state` column. `end` is the kind of its exit, if it has one."""
+def _condition(rank: RankStatus, node: NodeStatus, exit_kind: str) -> str:
+    """Return the word for a rank in the `state` column. `exit_kind` is empty unless the rank has exited."""
     state = rank["state"]
     if rank["hung"]:
         return "hung"
     if state == "failed":
-        return _NOT_FAILED.get(end, state)
-    if state == "absent":
+        return _NOT_FAILED.get(exit_kind, state)
+    if state == "absent":  # it has no process: not any more if it has a pid, and otherwise not yet
         return "ended" if rank["pid"] else "-"
     if state != "alive":
         return state
