@@ -28,7 +28,7 @@ class Replies:
         self, jobs: Mapping[str, JobRunner], request_report: Callable[[], None], log: FilteringBoundLogger
     ) -> None:
         self._jobs = jobs
-        self._changed = request_report
+        self._request_report = request_report
         self._log = log
         self._unsent: list[Up] = []
         self.node_checks: dict[asyncio.Task[None], str] = {}
@@ -41,13 +41,13 @@ class Replies:
 
     def send_profile(self, job: str, profile: Profile) -> None:
         self._unsent.append(Profiled(job, profile))
-        self._changed()
+        self._request_report()
 
     def send_secrets(self, job_id: str) -> None:
         if job_id in self._jobs:
             text_secrets, binary_secrets = env.split_binary(self._jobs[job_id].config.secrets)
             self._unsent.append(Secrets(job_id, text_secrets, binary_secrets))
-            self._changed()
+            self._request_report()
 
     async def probe(self, request: Examine) -> None:
         """Probe the node for `zrun doctor`, in a thread so that heartbeats continue."""
@@ -55,7 +55,7 @@ class Replies:
         workdir = request.workdir or str(Path.cwd())
         facts = await asyncio.to_thread(probe_node, python, workdir, request.folder)
         self._unsent.append(Examined(request.number, facts, time.time()))
-        self._changed()
+        self._request_report()
 
     def start_node_check(self, request: Examine, job_id: str) -> None:
         """Begin to test the node's GPUs and network."""
@@ -68,7 +68,7 @@ class Replies:
 
         def reply(**fields: Any) -> None:
             self._unsent.append(Examined(request.number, {}, time.time(), **fields))
-            self._changed()
+            self._request_report()
 
         outcome = await run_check(
             request,

@@ -67,12 +67,12 @@ class Bundle:
         # torch unpickles the entries, so `open_own` must refuse a file of another user.
         with os.fdopen(open_own(self._path), "rb") as file:
             digest = file.read(_DIGEST_BYTES)
-            if not _marker(digest).exists():  # the local cache does not have these entries yet
+            if not _loaded_marker(digest).exists():  # the local cache does not have these entries yet
                 data = file.read()
                 if hashlib.sha256(data).digest() != digest:
                     return  # the file is damaged, so this rank compiles anew, and the next save replaces it
                 torch.compiler.load_cache_artifacts(data)
-                _marker(digest).touch()
+                _loaded_marker(digest).touch()
         self._stored_bytes = self._path.stat().st_size - _DIGEST_BYTES
 
     def save_if_changed(self, at_boundary: bool) -> None:
@@ -94,7 +94,7 @@ class Bundle:
         digest = hashlib.sha256(data).digest()
         make_folder(self._path.parent)
         write_bytes(self._path, digest + data)
-        _marker(digest).touch()
+        _loaded_marker(digest).touch()
 
 
 def _serialize() -> tuple[bytes, Any] | None:
@@ -112,7 +112,7 @@ def _serialize() -> tuple[bytes, Any] | None:
         return torch.compiler.save_cache_artifacts()
 
 
-def _marker(digest: bytes) -> Path:
+def _loaded_marker(digest: bytes) -> Path:
     """Return the path of a file that exists if the local cache already has this bundle's entries."""
     from torch._inductor.runtime.cache_dir_utils import cache_dir
 

@@ -86,7 +86,7 @@ def judge_resume(
         return Answer(Resume.STARTED_OVER)
 
     # No difference was found, but that proves an exact resume only if all weights were compared.
-    has_all_weights = compared.outcome_by_aspect[WEIGHTS] == EQUAL and not any(
-        gap.startswith(WEIGHTS) for gap in compared.coverage_gaps
-    )
-    return Answer(Resume.EXACT if has_all_weights else Resume.UNKNOWN)
+    if compared.outcome_by_aspect[WEIGHTS] != EQUAL:
+        return Answer(Resume.UNKNOWN)
+    has_uncompared_weights = any(gap.startswith(WEIGHTS) for gap in compared.coverage_gaps)
+    return Answer(Resume.UNKNOWN if has_uncompared_weights else Resume.EXACT)

@@ -48,7 +48,7 @@ class MirrorPace:
         self._snapshot_at = -math.inf
         self._mirrored_step: int | None = None
         self._copying_since: float | None = None
-        self._rested_at = -math.inf
+        self._rest_ends_at = -math.inf
         """When the link's rest after the latest copy ends."""
         self._missing_since: float | None = None
         self._failure = ""
@@ -96,9 +96,9 @@ class MirrorPace:
 
     def _end_sync(self, now: float, pause_s: float) -> None:
         if self._copying_since is not None:
-            self._rested_at = now + (now - self._copying_since)
+            self._rest_ends_at = now + (now - self._copying_since)
             self._copying_since = None
-        self.sync_at = max(self._rested_at, now + pause_s)
+        self.sync_at = max(self._rest_ends_at, now + pause_s)
 
     def wait_s(self, now: float) -> float:
         """Return how long the next periodic snapshot must wait at least. The ranks then ask again."""
@@ -110,10 +110,10 @@ class MirrorPace:
         if self._failure or not self._local_steps:
             return 0.0
 
-        rest_s = max(0.0, self._rested_at - now)
+        rest_s = max(0.0, self._rest_ends_at - now)
         # If the copy of the newest step has not begun yet, the ranks wait for the sync that will find it.
         is_behind = self._mirrored_step != self._local_steps[-1]
-        if is_behind and now < max(self._snapshot_at, self._rested_at) + _SEALING_S:
+        if is_behind and now < max(self._snapshot_at, self._rest_ends_at) + _SEALING_S:
             return rest_s + _SYNC_INTERVAL_S
         return rest_s
 

@@ -69,8 +69,8 @@ class LineEncoder:
         self._source_fields = msgspec.json.encode(source_fields).decode()[1:-1]
         """These fields as JSON, without the braces."""
         self._head = ""
-        self._head_of: tuple[float, int | None, str | None] = (-1.0, None, None)
-        """The time, step and batch for which `_head` was built."""
+        self._head_built_for: tuple[float, int | None, str | None] = (-1.0, None, None)
+        """The time, step and batch."""
 
     def encode_chunk(
         self, data: bytes, at: float, step: int | None, batch: str | None, redactor: Redactor
@@ -88,19 +88,19 @@ class LineEncoder:
             return None
         if redactor.active and redactor.finds_secret_in(text):
             return None
-        return _encode_text(data, text, self._prefix(at, step, batch))
+        return _encode_text(data, text, self._head_for(at, step, batch))
 
     def encode_line(self, parsed: ParsedLine, at: float, step: int | None, batch: str | None) -> bytes:
         """Encode one line, including its newline. Lone surrogates must already be escaped."""
         fields = "" if parsed.fields is None else f',"fields":{parsed.fields}'
         fields += ',"partial":true' if parsed.partial else ""
         message = msgspec.json.encode(parsed.msg).decode()
-        return f'{self._prefix(at, step, batch)}{parsed.level}","msg":{message}{fields}}}\n'.encode()
+        return f'{self._head_for(at, step, batch)}{parsed.level}","msg":{message}{fields}}}\n'.encode()
 
-    def _prefix(self, at: float, step: int | None, batch: str | None) -> str:
+    def _head_for(self, at: float, step: int | None, batch: str | None) -> str:
         """Return the prefix of a line up to its level."""
-        if self._head_of != (at, step, batch):
-            self._head_of = (at, step, batch)
+        if self._head_built_for != (at, step, batch):
+            self._head_built_for = (at, step, batch)
             ts = format_timestamp(at)
             self._head = (
                 f'{{"ts":"{ts}",{self._source_fields},"step":{json.dumps(step)},"batch":{json.dumps(batch)},"level":"'

@@ -162,7 +162,7 @@ class Reentry:
         if not self._is_current(level, frame):
             return iterable
         if level == 0:  # the header has been evaluated, so the saved values can no longer affect it
-            iterable = self._including_saved_pass(iterable)
+            iterable = self._including_saved_iteration(iterable)
             self._restore_variables(frame)
         self._begin_skipping(frame, header_layers.layers_of(iterable))
         return iterable
@@ -243,7 +243,7 @@ class Reentry:
         outermost: Mark = self._resume.values["position"]["outermost"][0]
         return outermost
 
-    def _including_saved_pass(self, iterable: Iterable[Any]) -> Iterable[Any]:
+    def _including_saved_iteration(self, iterable: Iterable[Any]) -> Iterable[Any]:
         """Extend the outermost loop's range back to the saved iteration, if necessary.
 
         Say that zrun has saved in epoch 2, and the script has loaded its own checkpoint from the end of that epoch. Its

@@ -26,8 +26,8 @@ from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders, trace_feeders
 from zrun.capture.variables.restoring.restorer import GraphRestorer
 
-_SPARE_PASSES: Final = 1000
-_PASSES_PER_STEP: Final = 256
+_BASE_SKIP_LIMIT: Final = 1000
+_SKIP_LIMIT_PER_STEP: Final = 256
 """An endless loop must not skip for ever. After a save at step 10, the limit is 1000 + 256 * 10 iterations."""
 
 
@@ -47,7 +47,7 @@ class Skipper:
             if integers != self._saved_integers:
                 return False
             if digest != self._saved_digest:
-                raise self._other_items()
+                raise self._other_items_error()
             return True
 
         # Nothing counts the iterations, so only the item itself can identify the saved one.
@@ -58,10 +58,10 @@ class Skipper:
 
     def skip(self, _frame: FrameType, saved_step: int, /) -> None:
         self._skipped += 1
-        if self._skipped > _SPARE_PASSES + _PASSES_PER_STEP * saved_step:
+        if self._skipped > _BASE_SKIP_LIMIT + _SKIP_LIMIT_PER_STEP * saved_step:
             raise RefusalError(f"the loop at {self.level.place} does not come to its saved pass")
 
-    def _other_items(self) -> RefusalError:
+    def _other_items_error(self) -> RefusalError:
         return RefusalError(f"the loop at {self.level.place} does not give the same items again")
 
     def _check_unique(self) -> None:
@@ -159,22 +159,23 @@ class StepLoopSkipper(Skipper):
         has_all_loaders = len(self.loader_iterators) >= len(saved.feeding)
         served_all_stand_ins = all(loop_pass.is_in_place for loop_pass in self.loader_iterators)
 
+        # The kind of header decides what identifies the saved iteration.
         if header_layers.is_counted(self.layers):  # such as `enumerate(loader)`
             is_saved = integers == self._saved_integers
         elif saved.feeding:  # such as `prefetch(loader)`
-            # The saved iteration normally comes with the last stand-in.
+            # The saved iteration comes with the last stand-in. If some are spare, only the counters show it.
             is_found_by_counters = counters_agree and self._has_spare_stand_ins and self._has_counters()
             is_saved = has_all_loaders and (served_all_stand_ins or is_found_by_counters)
         else:  # such as a list of batches, or a generator
             is_saved = digest == self._saved_digest and counters_agree
-            if is_saved and not self._feeders_tell_passes_apart(self.feeders):
+            if is_saved and not self._feeders_tell_iterations_apart(self.feeders):
                 self._check_unique()
         if not is_saved:
             return False
 
         # This is the saved iteration, so everything else must be as it was at the save.
         if not has_all_loaders or not counters_agree:
-            raise self._other_items()
+            raise self._other_items_error()
         # Only the last stand-ins are the true batches, so the item can be compared only once all were served. In any
         # case, the caller will replace it by the saved item.
         self.has_other_item = served_all_stand_ins and digest != self._saved_digest
@@ -183,7 +184,7 @@ class StepLoopSkipper(Skipper):
     def _has_counters(self) -> bool:
         return any(variables for _offset, variables in self._loaded.facts.counters)
 
-    def _feeders_tell_passes_apart(self, feeders: Feeders) -> bool:
+    def _feeders_tell_iterations_apart(self, feeders: Feeders) -> bool:
         """Return whether the generators' variables tell equal items apart, so that a match can be trusted.
 
         zrun never saves in a loop's first iteration. If that matches already, two iterations evidently look the same.

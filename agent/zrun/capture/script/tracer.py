@@ -104,7 +104,7 @@ class Tracer:
         self._failed = failed
         self._has_raised = False
         self._frame: FrameType | None = None
-        self._displaced: Any = None
+        self._previous_frame_trace: Any = None
         self._header_lines = range(0)
         self._loop_lines = range(0)
         self._feeders: Feeders | None = None
@@ -129,7 +129,7 @@ class Tracer:
         self._has_raised = False
         self._header_lines = syntax.header_lines(loop)
         self._loop_lines = range(loop.lineno, syntax.last_line(loop.body[-1]) + 1)
-        self._displaced = frame.f_trace
+        self._previous_frame_trace = frame.f_trace
         frame.f_trace = self._frame_trace
         sys.settrace(self._global_trace)
 
@@ -138,9 +138,9 @@ class Tracer:
         if sys.gettrace() is self._global_trace:
             sys.settrace(None)
         if self._frame is not None and self._frame.f_trace is self._frame_trace:
-            self._frame.f_trace = self._displaced
+            self._frame.f_trace = self._previous_frame_trace
         self._frame = None
-        self._displaced = None
+        self._previous_frame_trace = None
         self._feeders = None
 
     @dynamo.never_compile_frame

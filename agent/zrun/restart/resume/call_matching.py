@@ -196,9 +196,10 @@ def _trial_of_search(
     trials = [
         training for training in earlier if (training.call.site, training.call.directory) == (call.site, call.directory)
     ]
-    # This is no search, or no trial was interrupted, or the interrupted one has been continued already.
-    if len(trials) < 2 or trials[-1].finished or trials[-1].id in begun_ids:
-        return None
+    if len(trials) < 2:
+        return None  # this is no search
+    if trials[-1].finished or trials[-1].id in begun_ids:
+        return None  # no trial was interrupted, or this attempt has continued it already
 
     equal_trials = _trials_like(call, trials)
     interrupted = trials[-1]

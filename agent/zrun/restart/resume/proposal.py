@@ -26,14 +26,14 @@ class Proposer:
     def select(self, state: Candidate | None) -> Selection:
         """Return the source. Its `path` is None if there is none."""
         chosen = self._catalog.select_for_resume(state)
-        misfits = set(filter(self._needs_other_size, self._catalog.entries))
+        misfits = set(filter(self._is_misfit, self._catalog.entries))
         if chosen.path in misfits:
             chosen = self._replace_misfit(chosen, self._catalog.select_for_resume(state, without=misfits))
         if state is not None and chosen.path == state.path:
             chosen = self._avoid_failed_state(state, misfits) or chosen
         return self._avoid_failed_load(chosen, state, misfits)
 
-    def _needs_other_size(self, path: Path) -> bool:
+    def _is_misfit(self, path: Path) -> bool:
         saved_world_size = self._catalog.entries[path].get("ranks")
         return saved_world_size not in (None, self._rank.world_size) and self._catalog.has_fixed_size(path)
 
@@ -70,9 +70,12 @@ class Proposer:
     def _avoid_failed_load(self, chosen: Selection, state: Candidate | None, misfits: set[Path]) -> Selection:
         """Return the next best source, if there is one and the previous attempt has raised while it loaded `chosen`."""
         errors = failed_loads.of_last_attempt(self._earlier_entries, self._rank.attempt)
-        # A misfit is expected to raise. It was kept on purpose, because any substitute would lose too much training.
-        if chosen.path is None or chosen.path in misfits or chosen.path not in errors:
+        if chosen.path is None or chosen.path not in errors:
             return chosen
+        # A misfit is expected to raise. It was kept on purpose, because any substitute would lose too much training.
+        if chosen.path in misfits:
+            return chosen
+
         substitute = self._catalog.select_for_resume(state, without={*errors, *misfits})
         if substitute.path is None:
             return chosen

@@ -60,7 +60,7 @@ class Verifier:
         # `follow_script_saves` sets these three.
         self._references: References | None = None
         self._resume_finder: ResumeFinder | None = None
-        self._paused: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._pause_file_tracking: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
 
         self._rank = rank
@@ -104,7 +104,7 @@ class Verifier:
         """Call once if the script's files are tracked. Without that, no references are written."""
         self._references = references
         self._resume_finder = resume_finder
-        self._paused = paused
+        self._pause_file_tracking = paused
         self._step_checks.pause_file_tracking = paused
 
     # The start and the end of a framework's loop
@@ -116,7 +116,7 @@ class Verifier:
         if model is None:
             self._training_ended()
         elif self._resume is not None and self._match_at_load is None and not self.guard.disabled:
-            with self.guard, self._paused():
+            with self.guard, self._pause_file_tracking():
                 self._check_load(self._resume)
 
     def _check_load(self, resume: Resume) -> None:
@@ -142,7 +142,7 @@ class Verifier:
 
         if self._references is None or self.guard.disabled:
             return
-        with self.guard, self._paused():
+        with self.guard, self._pause_file_tracking():
             # Delete zrun's copies of the weights that the script has changed after its saves.
             self._references.drop_corrections()
             # A resume that is still pending had no step left to train. The script may go on to use its weights, so
@@ -172,7 +172,7 @@ class Verifier:
 
     def record_restored_state(self, state: Any, step: int) -> None:
         """Record the TrainState that zrun has just restored."""
-        with self.guard, self._paused():
+        with self.guard, self._pause_file_tracking():
             self._restored = RestoredState(self._rank, state)
             if not self._training.uses_session:  # a Session compares its steps itself
                 newest_first = range(self._rank.attempt - 1, 0, -1)
@@ -180,7 +180,7 @@ class Verifier:
 
     def framework_restored(self, save: SaveId) -> None:
         """After `record_restored_state`, compare a framework's next steps with those of the attempt that saved."""
-        with self.guard, self._paused():
+        with self.guard, self._pause_file_tracking():
             self._step_checks.compare_after_own_state(save)
 
     def check_restored(self, *, after_hooks: bool) -> None:
@@ -227,7 +227,7 @@ class Verifier:
     def check_now(self, resume: Resume, *, comparable: bool) -> None:
         """Check a resume at once, without waiting for an update. `comparable` says that the weights can be compared."""
         if resume.candidates and not self.guard.disabled:
-            with self.guard, self._paused():
+            with self.guard, self._pause_file_tracking():
                 # With shared references, `_check` numbers the next steps from the save's step on. That would be wrong
                 # for a script that has only read the file, so its weights must show the load too.
                 renumbers = resume.has_shared_references and comparable and self.is_loaded(resume)
@@ -269,7 +269,7 @@ class Verifier:
         self._resume = None
         self._looks_for_resume = False
 
-        with self.guard, self._paused():
+        with self.guard, self._pause_file_tracking():
             # The weights cannot be compared during the capture of a CUDA graph, or if this hook runs after the update.
             comparable = not is_capturing() and not (
                 optimizer is not None and optimizer_steps.may_notify_after_update(optimizer)

@@ -66,7 +66,7 @@ class Judge:
     def __init__(self, patterns: Sequence[Any], places: Sequence[Any]) -> None:
         families, self.units = find_families(patterns, places)
         self._replicas = [replicas for family in families for replicas in _find_replicas(family)]
-        self._disputed: set[int] = set()
+        self._differing: set[int] = set()
         """The indices in `_replicas` of those whose digests differ."""
 
     def find_shared_units(self) -> list[list[int]]:
@@ -75,13 +75,13 @@ class Judge:
 
     def find_differing_units(self, digests: Sequence[Mapping[str, str]]) -> list[list[int]]:
         """Given one digest for each shared unit, return the units that differ between their holders."""
-        self._disputed = set()
+        self._differing = set()
         for index, replicas in enumerate(self._replicas):
             # A rank sends no digest of the buffers that DDP broadcasts, such as batch norm's, and counts as None.
             distinct_digests = {digests[holder.piece.rank].get(str(holder.unit)) for holder in replicas.holders}
             if len(distinct_digests) > 1:
-                self._disputed.add(index)
-        return self._units_of(self._replicas[index] for index in self._disputed)
+                self._differing.add(index)
+        return self._units_of(self._replicas[index] for index in self._differing)
 
     def verdicts(self, digests: Sequence[Mapping[str, list[str]]]) -> list[dict[int, list[ShardVerdict]]]:
         """Given the digest of each shard in the differing units, return the verdicts on all units.
@@ -90,7 +90,7 @@ class Judge:
         """
         by_rank: list[dict[int, list[ShardVerdict]]] = [{} for _ in self.units]
         for index, replicas in enumerate(self._replicas):
-            if index in self._disputed:
+            if index in self._differing:
                 by_tensor = _judge_each_tensor(replicas, digests)
             else:
                 all_equal = [0] * len(replicas.holders)

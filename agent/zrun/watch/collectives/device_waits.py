@@ -52,22 +52,22 @@ class DeviceWaits:
     def __init__(self, patches: Patches, rank: RankContext) -> None:
         self._patches = patches
         self._rank = rank
-        self._guard = Guard("measuring the GPU's waits", self._disable)
+        self._guard = Guard("measuring the GPU's waits", self._stop_after_error)
         self._device: torch.device | None = None
         """The GPU of the rank's collectives. None until the hooks are attached."""
-        self._next_at = 0
+        self._next_action_step = 0
         """The next step at whose end there may be something to do."""
-        self._sample = WaitSample(on_overflow=self._give_up)
+        self._sample = WaitSample(on_overflow=self._stop_after_overflow)
         self._cost_s = 0.0
         """The CPU time that this sample has cost the host."""
         self._shares: deque[float] = deque(maxlen=_SAMPLES)
         """For each of the latest samples, the share of the step that the GPU has waited."""
-        self._run_hidden = dynamo.hide_from_compiler(self._run)
+        self._run_uncompiled = dynamo.hide_from_compiler(self._run)
 
     @dynamo.never_compile_frame
     def step_done(self, step: int) -> None:
-        if step >= self._next_at:
-            self._run_hidden(partial(self._advance, step))
+        if step >= self._next_action_step:
+            self._run_uncompiled(partial(self._advance, step))
 
     def _run(self, action: Callable[[], None]) -> None:
         """Run an action that calls the device, and count its cost. A graph capture or device error ends the sample."""
@@ -104,7 +104,7 @@ class DeviceWaits:
         elif sample.is_recording():
             sample.end()
             if sample.is_empty():  # it had to be abandoned
-                self._next_at = step + EVERY_STEPS
+                self._next_action_step = step + EVERY_STEPS
         elif sample.is_empty():
             self._cost_s = 0.0
             sample.begin(self._device)
@@ -116,13 +116,13 @@ class DeviceWaits:
         device = recorder.collective_device()
         if device is None or device.type != "cuda":
             # Look again after steps 2, 4, 8 and 16, and then every EVERY_STEPS.
-            self._next_at = step + min(step, EVERY_STEPS)
+            self._next_action_step = step + min(step, EVERY_STEPS)
             return
 
         self._device = device
         self._publish(None)
         WaitHooks(self._patches, self._sample, self._run).attach()
-        self._next_at = step + 1
+        self._next_action_step = step + 1
 
     def _read(self, step: int) -> None:
         """Evaluate a complete sample, and choose the step of the next one."""
@@ -137,14 +137,15 @@ class DeviceWaits:
         # A sample that costs 2 ms in a step of 100 ms is affordable every 20 steps. The budget applies only once there
         # are enough samples to publish a result.
         affordable_gap = math.ceil(cost_ms / (_BUDGET * max(step_ms, 1.0))) if len(self._shares) == _SAMPLES else 0
-        self._next_at = step + max(EVERY_STEPS, affordable_gap) - 2  # sampling and reading have taken two steps
+        # Sampling and reading have already taken two steps of the gap.
+        self._next_action_step = step + max(EVERY_STEPS, affordable_gap) - 2
 
-    def _give_up(self) -> None:
+    def _stop_after_overflow(self) -> None:
         """Stop measuring for good, without a warning, because a step has more waits than a sample can hold."""
         self._guard.disabled = True
         self._publish(None)
 
-    def _disable(self, warning: str) -> None:
+    def _stop_after_error(self, warning: str) -> None:
         """Withdraw the result and warn, after the guard has caught an error."""
         self._sample.abandon()
         self._publish(None)

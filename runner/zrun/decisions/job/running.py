@@ -174,11 +174,9 @@ def finish_if_done(context: EventContext) -> None:
     """Move to SUCCEEDED once every node of the attempt has finished."""
     job = context.job
     current = job.latest_attempt
-    if (
-        current is None
-        or job.stage not in TRAINING
-        or not all_members_satisfy(job, "done", partial(_has_finished, job))
-    ):
+    if current is None or job.stage not in TRAINING:
+        return  # no attempt is under way
+    if not all_members_satisfy(job, "done", partial(_has_finished, job)):
         return
 
     current.outcome = "finished"

@@ -667,13 +667,10 @@ class Job:
 
     @property
     def _never_restarts(self) -> bool:
+        if self.spec is None or self.latest_attempt is None:
+            return False
         # If the user has launched the job again during this attempt, another follows whatever the settings say.
-        if (
-            self.spec is None
-            or self.latest_attempt is None
-            or self.latest_attempt.missing_since_launch
-            or self.latest_attempt.superseded
-        ):
+        if self.latest_attempt.missing_since_launch or self.latest_attempt.superseded:
             return False
         no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
         return self.spec.observe or self.spec.restart.policy == "never" or no_restarts

@@ -22,9 +22,9 @@ _RANK: Final = re.compile(r"rank-(\d+)\.jsonl")
 _BLOCK: Final = 1 << 16
 _SEARCHED: Final = 1 << 22
 """The block size of the search for the first error."""
-_COMPACT: Final = (b'"error","msg":', b'"critical","msg":')
+_COMPACT_ERROR_PATTERNS: Final = (b'"error","msg":', b'"critical","msg":')
 """What marks an error in the JSON that the agent writes. Long patterns are found faster than short ones."""
-_SPACED: Final = (b'"level": "error"', b'"level": "critical"')
+_SPACED_ERROR_PATTERNS: Final = (b'"level": "error"', b'"level": "critical"')
 """The same for JSON with a space after each colon."""
 
 Line = dict[str, Any]
@@ -167,7 +167,7 @@ def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> lis
 def _find_error_offsets(file: Any) -> Iterator[int]:
     """Yield the offsets of lines that may be errors. Searching the bytes is much faster than parsing each line."""
     # The first line shows whether this file's JSON has spaces.
-    patterns = _SPACED if b'": ' in file.readline() else _COMPACT
+    patterns = _SPACED_ERROR_PATTERNS if b'": ' in file.readline() else _COMPACT_ERROR_PATTERNS
     block_offset = 0
     partial_line = b""
     while True:

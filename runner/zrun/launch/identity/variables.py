@@ -60,7 +60,7 @@ _NAMES: Final = frozenset(
 def identifying_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are part of a command's identity."""
     ignored_prefixes = (*_PREFIXES, *_kubernetes_services(variables))
-    ignored_names = _NAMES | _shared_names(variables)
+    ignored_names = _NAMES | _ambiguous_names_set_by_system(variables)
     return {
         name: value
         for name, value in variables.items()
@@ -73,7 +73,7 @@ def never_counts(name: str) -> bool:
     return name in _NAMES or name.startswith(_PREFIXES)
 
 
-def _shared_names(variables: Mapping[str, str]) -> set[str]:
+def _ambiguous_names_set_by_system(variables: Mapping[str, str]) -> set[str]:
     """Return the names that a user might also choose, but that a system has set in this environment."""
     language = variables.get("LANG", "")
     is_set_by_system = {

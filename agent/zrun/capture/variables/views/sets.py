@@ -18,7 +18,7 @@ from zrun.capture.variables.views.view import Kind, UnseenError, View
 from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects import digests
 
-_MAX_IN_SET: Final = 50_000
+_MAX_VISITED_VALUES: Final = 50_000
 _MAX_DEPTH_IN_SET: Final = 48
 
 
@@ -52,9 +52,9 @@ class _SetMembers:
     def __init__(self, view_of: Callable[[Any], View], held: Mapping[int, str], members: Any) -> None:
         self._view_of = view_of
         self._held = held
-        self._holders = [id(members)]
+        self._ancestor_ids = [id(members)]
         """The ids of the values that are being digested, from the set itself down to the current one."""
-        self._visits_left = _MAX_IN_SET
+        self._visits_left = _MAX_VISITED_VALUES
         """How many more values may be visited before the set counts as too large."""
 
     def describe(self, member: Any) -> str:
@@ -77,14 +77,14 @@ class _SetMembers:
         if id(value) in self._held:
             return self._held[id(value)]
         # A cycle leads back to a value that is being digested, so name that by its depth.
-        if id(value) in self._holders:
-            return f"holder {self._holders.index(id(value))}"
+        if id(value) in self._ancestor_ids:
+            return f"holder {self._ancestor_ids.index(id(value))}"
         self._visits_left -= 1
-        if self._visits_left < 0 or len(self._holders) > _MAX_DEPTH_IN_SET:
+        if self._visits_left < 0 or len(self._ancestor_ids) > _MAX_DEPTH_IN_SET:
             raise bulk.NotDataError
-        self._holders.append(id(value))
+        self._ancestor_ids.append(id(value))
         digest = bulk.digest(self._contents(value))
-        self._holders.pop()
+        self._ancestor_ids.pop()
         return digest
 
     def _contents(self, value: Any) -> Any:

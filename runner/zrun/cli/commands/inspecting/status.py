@@ -39,7 +39,7 @@ _FAULTS = {"node": "lost node", "oom": "lack of memory", "poison": "bad batch or
 _FAULTS |= {"membership": "node that is lost again", "hardware": "hardware fault"}
 _NOT_FAILED: dict[str, str] = {FailureKind.ENDED_BY_US: "ended", FailureKind.EARLY: "exited early"}
 """The word for a rank in the state "failed", if its kind of exit is no failure of its own."""
-_LONGEST = 280
+_MAX_LINE_LENGTH = 280
 
 
 @job_command
@@ -86,14 +86,14 @@ def describe_status(view: StatusView) -> list[str]:
 
 def _shortened(texts: list[str]) -> list[str]:
     """Cut each text to one line, with room for the two spaces by which `describe_status` indents it."""
-    return [console.one_line(text, _LONGEST - 2) for text in texts]
+    return [console.one_line(text, _MAX_LINE_LENGTH - 2) for text in texts]
 
 
 def _title(view: StatusView) -> str:
     """Format the job, its state and the reason. A long reason omits the cause, which has a line of its own."""
     state = view["state"]
     reason = view["reason"]
-    max_length = _LONGEST - len(f"{view['job']}  {state}  ")
+    max_length = _MAX_LINE_LENGTH - len(f"{view['job']}  {state}  ")
     if len(reason) > max_length:
         reason = without_cause(reason, last_incident(view)["headline"]) or reason
     painted = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
@@ -161,7 +161,7 @@ def _resume_point(view: StatusView) -> list[str]:
     elif "slurm_job" in view or not view["live"]:  # the point comes from verdict.json, which knows nothing of snapshots
         subject = "if it lost its memory now, the job would"
     texts = [describe_resume_point(point, subject), *describe_losses(point)]
-    return [console.one_line(text, 2 * _LONGEST) for text in texts]
+    return [console.one_line(text, 2 * _MAX_LINE_LENGTH) for text in texts]
 
 
 def _newest_checkpoint(view: StatusView) -> list[str]:
@@ -268,7 +268,7 @@ def _ranks(view: StatusView) -> list[str]:
         [
             str(rank["rank"]),
             node["node"],
-            _condition(rank, node, exit_kinds.get(rank["rank"], "")),
+            _rank_state_word(rank, node, exit_kinds.get(rank["rank"], "")),
             str(rank["pid"] or "-"),
             rank["phase"],
             str(rank["step"] or "-"),
@@ -289,7 +289,7 @@ def _ranks(view: StatusView) -> list[str]:
     return [*lines, f"… and {len(rows) - _MAX_RANKS} more ranks"] if len(rows) > _MAX_RANKS else lines
 
 
-def _condition(rank: RankStatus, node: NodeStatus, exit_kind: str) -> str:
+def _rank_state_word(rank: RankStatus, node: NodeStatus, exit_kind: str) -> str:
     """Return the word for a rank in the `state` column. `exit_kind` is empty unless the rank has exited."""
     state = rank["state"]
     if rank["hung"]:
