@@ -90,6 +90,7 @@ class JobMirrors:
         state = job.machine.state
         snapshot = newest_snapshot(state.record.workers.values())
         if not all(source.port for source in self._sources):
+            # As long as the job has taken no snapshot, there is nothing to miss.
             return f"the neighbour of node {state.node} serves no snapshots" if snapshot else ""
 
         now = time.monotonic()
@@ -98,6 +99,7 @@ class JobMirrors:
         mirrored_step = snapshot.step if snapshot else 0  # a node without a source must not lower the job's minimum
         wait_s = 0.0
         why_missing = ""
+        # An earlier attempt may have had more sources, whose mirrors are now left over.
         for source, mirror in zip(self._sources, self._mirrors, strict=False):
             mirror.poll(source, shim, kept_ranks, now)
             # The node is short of memory, and is giving up its mirrors.

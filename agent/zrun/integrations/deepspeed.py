@@ -16,6 +16,7 @@ from zrun.watch.pytorch import eval_mode
 from zrun.watch.rank.context import RankContext
 
 _STAND_IN: Final = "_zrun_optimizer"
+"""The attribute of an engine that holds its `_EngineOptimizer`."""
 
 
 class _EngineOptimizer:
@@ -30,7 +31,10 @@ class _EngineOptimizer:
 
 
 def count_skipped_step(engine: Any) -> None:
-    """Advance an engine's count and schedule, which it does by itself only in an update."""
+    """Advance an engine's step count and scheduler for a step whose batch zrun leaves out.
+
+    The engine does that by itself only in an update, and such a step has none.
+    """
     engine.global_steps += 1
     if engine.lr_scheduler is not None:
         engine.lr_scheduler.step()
@@ -53,6 +57,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
     # DeepSpeed calls `_take_model_step` once per accumulation cycle, even if the gradients overflow.
     observers.observe("DeepSpeedEngine._take_model_step", before_step, after_step)
+    # An optimizer step during the engine's set-up is not training.
     observers.ignore_steps("DeepSpeedEngine._configure_optimizer")
     observers.observe("DeepSpeedEngine.eval", after=partial(eval_mode.on_eval, observers))
     for name in ("save_checkpoint", "save_16bit_model"):

@@ -42,7 +42,7 @@ class TitanSaves(StagedSaves):
             self.requests.step_done(step)
         except SystemExit as stop:
             # After the save for a requested stop, zrun exits with code 0. torchtitan's main function closes the trainer
-            # after an Exception, but SystemExit is none.
+            # only after an Exception, which SystemExit is not. So it is closed here.
             if not stop.code:
                 self._trainer.close()
             raise

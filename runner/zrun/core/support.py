@@ -42,6 +42,7 @@ def command_line_problem() -> str:
             f"Python {own_python()} is not supported: install zrun under Python {MIN_PYTHON} or newer "
             f"(ranks can use {MIN_RANK_PYTHON}, with `python:` in the job file)"
         )
+    # macOS cannot run jobs either, but the commands that run none are allowed there.
     return os_problem() if sys.platform == "win32" else ""
 
 

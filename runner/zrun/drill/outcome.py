@@ -6,7 +6,7 @@ A *drill* injects faults into a run of the job, whose ranks record each step in 
 through three stages:
 
     `_incidents_of`      finds the fault's incidents in the verdict, and claims them for this fault
-    `_check_detection`   checks their class and rank; `kind.incident_classes` are the right classes, or empty if none is required
+    `_check_detection`   checks their rank and their class, such as "crash" for the fault "kill"
     `_check_recovery`    checks that the next attempt has trained
 
 The faults in _NON_INTERRUPTING cause no restart, and each has its own check in place of the last two stages.
@@ -38,8 +38,8 @@ _NOT_INJECTED: Final = {
 class Outcome:
     """How the job has dealt with one fault.
 
-    `injection_record` records when and where the fault was injected, and is empty if it never was. `problem` says why the fault was
-    not survived, or is empty. Times are measured from the injection.
+    `injection_record` is empty if the fault was never injected. `problem` says why the fault was not survived, or is
+    empty. Times are measured from the injection.
     """
 
     fault: ScheduledFault
@@ -138,7 +138,7 @@ def _incidents_of(outcome: Outcome, run: RunResult, claimed_ids: set[int]) -> li
     if kind.name == "preempt":
         return [incident for incident in candidates if incident["class"] == FaultClass.PREEMPTION]
     if not kind.incident_classes:
-        return []
+        return []  # a fault such as "slow" or "disk-full" should cause none
 
     candidates.sort(key=lambda incident: int(incident["id"]))
     if confirmed := _confirmed(candidates):
@@ -182,6 +182,7 @@ def _check_detection(outcome: Outcome) -> None:
     expected_classes = {name for other in outcome.same_attempt_faults for name in other.kind.incident_classes}
     wrong_classes = [other["class"] for other in outcome.incidents if other["class"] not in expected_classes]
     blamed_ranks = {incident.get("rank"), *(incident.get("ranks") or [])}
+    # A suspicion is enough to have detected a hang. Any other fault needs a confirmed incident.
     if incident["suspicion"] and "hang" not in expected_classes:
         outcome.problem = f"it was only suspected: {outcome.summary}"
     elif wrong_classes:
@@ -194,20 +195,21 @@ def _check_detection(outcome: Outcome) -> None:
 
 def _check_recovery(outcome: Outcome, run: RunResult) -> None:
     """Measure recovery in the attempt that followed the fault."""
+    # A fault without an incident, as a preemption may be, has ended the attempt into which it was injected.
     ended_attempts = [int(incident["attempt"]) for incident in outcome.incidents] or [
         int(outcome.injection_record["attempt"])
     ]
     next_attempt = max(ended_attempts) + 1
-    record = _attempt_record(run, next_attempt)
-    outcome.resumed_from = record.get("resumed_from")
+    attempt_record = _attempt_record(run, next_attempt)
+    outcome.resumed_from = attempt_record.get("resumed_from")
 
     first_step = run.run_trace.first_step(next_attempt)
-    if first_step is None and record.get("outcome") == _FINISHED:  # only the final save remained
+    if first_step is None and attempt_record.get("outcome") == _FINISHED:  # only the final save remained
         outcome.steps_lost = 0
         outcome.summary = outcome.summary or f"attempt {next_attempt} had no steps left"
         return
     # There was neither a further attempt nor an incident.
-    if not record and not outcome.incidents and run.finished:
+    if not attempt_record and not outcome.incidents and run.finished:
         outcome.problem = outcome.problem or "the job finished before the fault took effect: choose an earlier step"
         return
     if first_step is None:

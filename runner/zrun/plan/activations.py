@@ -24,6 +24,7 @@ class Shape:
     kv_heads: int = 0
     """The number of key and value heads, or 0 for as many as `heads`."""
     head_width: int = 0
+    """The width of one head, or 0 for `hidden` / `heads`. `width_per_head` applies that default."""
     given_mlp_width: int = 0
     """The width of the MLP, or 0 for the usual four times `hidden`."""
     gated: bool = True
@@ -106,9 +107,8 @@ def deltanet_layer(shape: Shape) -> float:
     saved += item_bytes * 3 * heads_width  # q, k (of unit length), v
     saved += 2 * 4 * shape.heads  # decay and beta in fp32
     saved += item_bytes * shape.heads * CHUNK  # the solved triangular system of the chunk
-    saved += (
-        item_bytes * shape.heads * shape.width_per_head * shape.width_per_head / CHUNK
-    )  # the state before each chunk
+    # The recurrent state before each chunk is a square matrix per head.
+    saved += item_bytes * shape.heads * shape.width_per_head * shape.width_per_head / CHUNK
     saved += 3 * item_bytes * heads_width  # output of the rule, its gate, the product
     return saved + _rest_of_layer(shape)
 

@@ -47,11 +47,12 @@ def _expand_env(
 ) -> MappingNode:
     """Return the `env` block with its values expanded from top to bottom, and add them to `variables`.
 
-    Whether a value is expanded depends on its quotes:
+    Whether a value is expanded depends on its quotes. If the block itself defines ROOT:
 
-        none     always, with a notice if it takes something from the shell
-        double   only if it refers to nothing but the job's own variables
-        single   never
+        $ROOT/a  or "$ROOT/a"   is expanded
+        $HOME/a                 is expanded, with a notice, because it takes something from the user's shell
+        "$HOME/a"               stays as it is, with a notice
+        '$ROOT/a'               stays as it is, like anything in single quotes
     """
     job_variables = {key.text: value.text for key, value in block.pairs if isinstance(value, Scalar)}
     constants = {name: text for name, text in job_variables.items() if "$" not in text and "~" not in text}
@@ -102,13 +103,15 @@ def _expand(node: Node, kind: Kind | None, variables: Variables, path: str, prob
         return MappingNode(node.span, pairs)
 
     if not isinstance(node, Scalar) or node.empty:
-        return node
+        return node  # such as a list, or a field without a value
     try:
         if isinstance(kind, RunLine):
             return to_node(read_words(node, variables), node.span)
 
         single_quoted = node.span.source.text.startswith("'", node.span.start)
         is_free_text = kind is not None and kind.verbatim  # such as the shell commands of `setup`
+        # A stored job must not be expanded again, so write.py puts a text with `$` in single quotes. It cannot do that
+        # for an unprintable text, such as one with a line break, which is therefore never expanded.
         if single_quoted or not node.text.isprintable() or is_free_text:
             text = node.text
         else:

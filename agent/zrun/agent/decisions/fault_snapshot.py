@@ -28,6 +28,7 @@ def drive_snapshot(state: NodeState, ending: Ending | None) -> None:
     snapshot_workers = [worker for worker in record.living_workers if worker.can_snapshot]
     record.snapshot_until = state.now + TIMEOUT_S if snapshot_workers else state.now
     if snapshot_workers:
+        # HOLD reaches the ranks in the same way as a request to stop. It names no step, hence the 0.
         record.stop_proposal = StopProposal(StopKind.HOLD, record.next_sequence(), 0)
         state.pending_actions.append(
             WriteControlBlocks(record.stop_proposal, TIMEOUT_S, "the attempt failed; finish a snapshot in progress")
@@ -43,7 +44,7 @@ def is_pending(state: NodeState) -> bool:
 def snapshot_deadline(state: NodeState) -> float | None:
     """Return the deadline for pending snapshots, or None if none is pending."""
     record = state.record
-    # An agent that must exit (`exit_reason`) or is partitioned (`partition_reason`) kills its ranks without waiting.
+    # There is no wait before the request or after the kill. Nor does an agent wait that must exit or is partitioned.
     if record.snapshot_until is None or record.is_kill_pending or state.exit_reason or record.partition_reason:
         return None
     if any(worker.may_be_copying and worker.is_responsive(state.now) for worker in record.living_workers):

@@ -12,8 +12,8 @@ actions, each once the previous one has been answered:
 4. StartTorchrun, which starts the ranks from torchrun or from standbys.
 
 If the port turns out to be in use, node rank 0 launches again on another port. The other nodes' torchrun may meanwhile
-fail on the old one. Such a failure is held back as `pending_launch_failure` for NEW_PORT_S: `plan_changed` discards it if a new
-port arrives, and otherwise `drive_lost` reports it.
+fail on the old one. Such a failure is held back as `pending_launch_failure` for NEW_PORT_S: `plan_changed` discards it
+if a new port arrives, and otherwise `drive_lost` reports it.
 """
 
 from typing import Final
@@ -62,6 +62,7 @@ def plan_changed(state: NodeState, plan: LaunchPlan) -> None:
     record = state.record
     before = record.plan
     record.plan = plan
+    # Node rank 0 has picked the port itself, so only the other nodes can have launched with an outdated one.
     port_has_changed = before is not None and plan.node_rank > 0 and before.master_port != plan.master_port
     if port_has_changed and record.launch_count and state.doing == Doing.STARTING:
         record.relaunching = True
@@ -115,6 +116,7 @@ def _drive_torchrun(state: NodeState) -> None:
     plan = plan_of(state)
     if state.host_memory.freeing:  # zrun is still releasing host memory of its own
         return
+    # Earlier processes may still hold GPU memory. Only the attempt's first launch waits for that.
     if state.has_gpus and not record.gpus_ready and not record.launch_count:
         if not record.gpus_awaited:
             record.gpus_awaited = True
@@ -145,7 +147,7 @@ def torchrun_exited(state: NodeState, event: e.TorchrunExited) -> None:
     record = state.record
     record.is_torchrun_running = False
     if record.is_kill_pending or state.doing not in (Doing.STARTING, Doing.RUNNING):
-        return
+        return  # zrun is killing torchrun, or the attempt is ending already, so this exit is no new failure
     any_rank_started = any(worker.pid for worker in record.workers.values())
     all_ranks_exited = any_rank_started and not record.living_workers
     if all_ranks_exited:

@@ -23,7 +23,7 @@ _LEAST_PACE: Final = 0.4
 
 
 class Trend(NamedTuple):
-    """Steady growth between the points `first_point` and `last_point` of a track."""
+    """Steady growth between two points of a `Track`, which are given by their indices."""
 
     first_point: int
     last_point: int
@@ -47,7 +47,6 @@ class Trend(NamedTuple):
 
     @property
     def total_growth(self) -> float:
-        """The growth over the whole window."""
         return self.per_s * self.lasted_s
 
 
@@ -120,7 +119,7 @@ class Track:
         rises = [after - before for before, after in pairwise(floors)]
         average = sum(rises) / len(rises)
         if average <= 0 or min(rises) < _LEAST_PACE * average:
-            return None
+            return None  # there is no growth, or it is uneven, as with a single jump
 
         part_s = (ended - began) / parts
         per_s = average / part_s
@@ -132,7 +131,9 @@ class Track:
         # A peak that leaves 55 GB, after 10 GB of growth, would have left 65 GB. The growth is counted with `per_s`,
         # as in `Trend.total_growth`, because the leak detector compares the two.
         # The last part is left out: a sudden peak there is an event of its own, and no sign of how much room there was.
-        first_room = min(self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2]))
+        initial_headroom = min(
+            self.room[point] + per_s * (self.times[point] - began) for point in range(first, bounds[-2])
+        )
         return Trend(
             first_point=first,
             last_point=last,
@@ -141,7 +142,7 @@ class Track:
             per_s=per_s,
             remaining_growth=_extrapolate(rises),
             room_per_s=room_per_s,
-            initial_headroom=first_room,
+            initial_headroom=initial_headroom,
         )
 
     def _merge_old_points(self) -> None:

@@ -68,7 +68,7 @@ def shared_writable(pid: int) -> set[FileId]:
 def find_in_use(files: Iterable[FileId], waiting: Callable[[], None]) -> set[FileId]:
     """Return those of `files` that any visible process has mapped or open.
 
-    `waiting` is called between processes, because the scan is slow on a large machine.
+    The scan is slow on a large machine. So it calls `waiting` between processes, for the shim to show that it is alive.
     """
     wanted = set(files)
     needles = [b" %d " % inode for _, inode in wanted]
@@ -99,7 +99,10 @@ def _open_files(pid: int) -> set[FileId]:
 
 
 def unix_sockets(folder: re.Pattern[str], below: Iterable[Path]) -> dict[int, Path]:
-    """Map socket inodes to their directories, for direct subdirectories of `below` whose name matches `folder`."""
+    """Map socket inodes to their directories, for direct subdirectories of `below` whose name matches `folder`.
+
+    With the pattern `pymp-.*` below /tmp, the socket /tmp/pymp-a1/listener gives {its inode: /tmp/pymp-a1}.
+    """
     lines = read_or_empty(Path("/proc/net/unix")).splitlines()[1:]
     parents = set(below)
     folders: dict[int, Path] = {}
@@ -121,9 +124,7 @@ class SystemVSegment:
     id: int
     size: int
     creator_pid: int
-    """The pid of the process that created it."""
     attachment_count: int
-    """The number of its current attachments to processes."""
     uid: int
     changed_unix: float
     """The Unix time of its creation, or of the last change to its attributes."""

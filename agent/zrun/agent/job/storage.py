@@ -44,6 +44,7 @@ class JobStorage(RunStorage):
 
         try:
             self.thread.call(partial(make_folder, self.node_dir))
+            # A lock file shows that an earlier agent's shim has run this job here, and may have left processes behind.
             self.shim_was_here = self.thread.call(self.lock_path.exists)
         except StorageStalledError:
             self.shim_was_here = True  # a new shim finds out, once the storage answers

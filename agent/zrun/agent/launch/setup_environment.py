@@ -70,7 +70,7 @@ class SetupEnvironment(msgspec.Struct, frozen=True):
     python: str | None = None
 
     def apply(self, spec: JobSpec, secrets: Mapping[str, str]) -> JobSpec:
-        if self == SetupEnvironment():
+        if self == SetupEnvironment():  # the commands have changed nothing
             return spec
 
         def reveal(value: str) -> str:
@@ -143,7 +143,10 @@ def _take(file: Path) -> dict[str, str]:
 
 
 def _hide(text: str, secrets: Mapping[str, str]) -> str:
-    """Replace each secret in `text` by its name between null characters. Very short secrets are left alone."""
+    """Replace each secret in `text` by its name between null characters.
+
+    A very short secret, such as "1", would match unrelated text too. It is left alone, and so is stored as it is.
+    """
     names = {value: name for name, value in secrets.items() if len(value) >= SHORTEST}
     if not names:
         return text

@@ -50,7 +50,7 @@ class ProcessSample:
 
     # The results of the last window
     cpu: float = 0.0
-    """The cores used in the last window."""
+    """The cores used in the last window: 2.0 if `cpu_s` has grown by 1 s in 0.5 s."""
     busy_io: bool = False
     """Whether its I/O in the last window exceeded BUSY_IO, during a stall."""
     has_moved_data: bool = False

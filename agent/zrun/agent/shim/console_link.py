@@ -14,7 +14,7 @@ from zrun.core.ipc import console
 from zrun.core.ipc.console import Channel, Source
 
 _GREETING_S: Final = 4.0
-"""Less than the silence after which the agent replaces its shim."""
+"""The timeout for the greeting. It is less than the silence after which the agent replaces its shim."""
 _FLUSH_S: Final = 4.0
 
 
@@ -47,6 +47,7 @@ class ConsoleLink:
             connection.settimeout(_GREETING_S)
             connection.connect(console.address(name))
             if console.is_same_user(connection):
+                # Receive up to 64 KiB of JSON, and the descriptors of the three streams.
                 greeting, streams, _, _ = socket.recv_fds(connection, 1 << 16, 3)
                 for descriptor in streams:
                     os.set_inheritable(descriptor, False)
@@ -90,7 +91,7 @@ class ConsoleLink:
                     del self._unsent[: self.socket.send(self._unsent)]
             with contextlib.suppress(BlockingIOError):
                 if not (requests := self.socket.recv(4096)):
-                    raise ConnectionResetError
+                    raise ConnectionResetError  # an empty read means that the console has closed its end
                 # Only the console's latest request counts.
                 self._paused = requests.endswith(console.PAUSE)
         except OSError:

@@ -141,6 +141,7 @@ class LockWaiter:
         """
         holder = self._lock.read().shim
         stat = procfs.read_stat(holder.pid)
+        # The start time rules out a reused pid. The state is T after SIGSTOP, and t under a debugger.
         stopped = stat is not None and stat.started == holder.started and stat.state in "Tt"
         if not stopped:
             self._stopped_since = None

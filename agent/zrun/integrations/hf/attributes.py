@@ -27,7 +27,8 @@ class TrainerAttributes:
     def around_load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Note which attributes are set while Trainer loads a part of its own checkpoint."""
         arguments = [*args, *kwargs.values()]
-        lacks_checkpoint = bool(arguments) and arguments[0] is None  # transformers 4 also calls them without one
+        # The first argument is the checkpoint. transformers 4 also calls its load methods on a fresh start, with None.
+        lacks_checkpoint = bool(arguments) and arguments[0] is None
         if not self._managed.active or lacks_checkpoint:
             return original(*args, **kwargs)
         with self.loaded_attributes.watching(partial(parts.find_attributes, self._trainer), self._managed.guard):

@@ -42,6 +42,7 @@ def collect(trainer: Any, loop: LoopState, reader: EpochReader, loaded: LoadedAt
         optimizer = None
         scheduler = None if model.lr_scheduler is not None else scheduler
     elif loose_parameters := _parameters_outside([model, *models.values()], optimizer):
+        # No model would save these, as with a learned temperature that the script has added to the optimizer.
         models["other-parameters"] = nn.ParameterList(loose_parameters)
 
     extras = {**models, "trainer-loop": loop, "trainer-data": reader, "trainer-attributes": attribute_state}

@@ -132,6 +132,7 @@ class Catalog:
         """Check the candidate's files, and return it with its `defect` and what it `lacks` filled in."""
         checkpoint = chooser.inspect_candidate(self.format.find_defect, candidate)
         if checkpoint.defect:
+            # A checkpoint that only lacks some ranks' files may still load. Either way, it keeps its `defect`.
             with suppress(*reads.ABSENT):  # the errors for a missing file
                 return replace(checkpoint, lacks=Lack.RANKS) if self.format.is_usable(checkpoint.path) else checkpoint
         return replace(checkpoint, lacks=self.format.lacks)

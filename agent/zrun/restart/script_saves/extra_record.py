@@ -49,7 +49,8 @@ class ExtraRecord(NamedTuple):
             return self.files
         if not self.stamp:
             return None
-        # Releases up to 0.4.0 have recorded only the stamp. That is enough for a save that is one file, named WHOLE.
+        # Releases up to 0.4.0 have recorded only the stamp. That is enough if the save is a single file, whose name
+        # relative to `path` is WHOLE ("."). A folder has no inventory then, so it cannot pass the check for a deletion.
         largest_file, size, modified_ns = self.stamp
         return {WHOLE: [size, modified_ns]} if largest_file == WHOLE else None
 

@@ -68,7 +68,6 @@ class Handover:
     @cached_property
     def newest(self) -> Checkpoint | None:
         """The newest complete checkpoint of the earlier attempts."""
-        # `read_or_fail_attempt` retries after an error of the storage.
         return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(self._saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
@@ -113,6 +112,7 @@ class Handover:
             return
 
         # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
+        # The save then stays where it is.
         first_path = min(save.created_paths, default=None)  # a folder sorts before its files
         if not self.is_shared(save.id.attempt, first_path):
             return

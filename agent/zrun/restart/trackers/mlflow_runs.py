@@ -35,20 +35,21 @@ class _Runs:
     def create(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._rank.is_forked_child:  # this process is only a fork of the rank
             return original(client, *args, **kwargs)
-        key = previous = run = None
+        identity = previous_run_id = run = None
         with self._guard:
             arguments = inspect.signature(original).bind(client, *args, **kwargs).arguments
             tags = arguments.get("tags") or {}
             name = arguments.get("run_name") or tags.get("mlflow.runName")
-            key = f"{arguments['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
-            if previous := self._run_ids.previous(key):
-                run = self._reopen(client, previous)
+            # A script may create several runs. Their experiment, parent and name tell which one this continues.
+            identity = f"{arguments['experiment_id']}/{tags.get('mlflow.parentRunId', '')}/{run_key(name)}"
+            if previous_run_id := self._run_ids.previous(identity):
+                run = self._reopen(client, previous_run_id)
 
         if run is None:
             run = original(client, *args, **kwargs)
-        if key:
+        if identity:
             with self._guard:
-                self._run_ids.record(key, run.info.run_id, previous)
+                self._run_ids.record(identity, run.info.run_id, previous_run_id)
         return run
 
     def _reopen(self, client: Any, run_id: str) -> Any:
@@ -63,7 +64,7 @@ class _Runs:
 
     def log(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> Any:
         """MLflow rejects a new value for a parameter, such as a resume path. Store it as a tag instead."""
-        if not self._old_params:
+        if not self._old_params:  # no run was continued, so no parameter has an earlier attempt's value
             return original(client, *args, **kwargs)
 
         with self._guard:

@@ -83,7 +83,7 @@ class Attributes:
         self.modules = {component for component in self._known.values() if isinstance(component, nn.Module)}
 
         self._addresses: set[int] | None = None
-        """The addresses of the known tensors, by which `is_saved_elsewhere` recognizes their views. It is filled on demand."""
+        """The known tensors' addresses, which `is_saved_elsewhere` collects on demand to recognize their views."""
         # These caches are not global: a class's methods may refer to the model, which must not outlive the training.
         self._classes: dict[type, ClassNames] = {}
         self._by_member = cache(names_by_member)  # a model's classes share most of their bases
@@ -100,7 +100,7 @@ class Attributes:
         )
 
     def names(self, owner: Any) -> ClassNames:
-        """Return the names that the owner's class mentions in the `script_names`'s methods, or only in a `framework_only_names`'s."""
+        """Return the names that the methods of the owner's class mention, split into the script's and a framework's."""
         if (kind := type(owner)) not in self._classes:
             self._classes[kind] = ClassNames(kind, self._load_hooks, self._by_member)
         return self._classes[kind]
@@ -114,9 +114,7 @@ class Attributes:
         names = self.names(owner)
         is_module = isinstance(owner, nn.Module)
         candidates = {}
-        attributes = names.mutable_class_attributes | attributes_of(
-            owner
-        )  # `mutable_class_attributes` has the lists and dicts of the class itself
+        attributes = names.mutable_class_attributes | attributes_of(owner)
         # The sums and counts of a torchmetrics Metric are always state, unless another component saves them.
         is_metric_known = self._knows_metrics and id(owner) in self._known
         metric_states = metric_state_names(owner) if is_module and not is_metric_known else ()
@@ -160,11 +158,11 @@ class Attributes:
         kind = type(value)
         has_attributes = kind.__dictoffset__ or hasattr(kind, "__slots__")
         if not has_attributes or kind.__module__ == "builtins" or not is_walkable(value):
+            return False  # there is nothing to look into, as in a number or a function
+        # A list or an RNG is saved as one value, and not attribute by attribute. A known object is not saved here.
+        if isinstance(value, CONTAINERS) or is_random_generator(value) or self.is_saved_elsewhere(value):
             return False
-        if (
-            isinstance(value, CONTAINERS) or is_random_generator(value) or self.is_saved_elsewhere(value)
-        ):  # a generator is an RNG here
-            return False
+        # These are, for example, the script's own meter, its parsed arguments, and an EMA with a state_dict().
         if self.is_script(kind) or isinstance(value, (Namespace, SimpleNamespace)) or is_stateful(value):
             return True
         # Another library's object is an owner only if all of its state is in attributes, and those are plain data.

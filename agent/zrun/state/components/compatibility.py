@@ -41,7 +41,7 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One mismatch. `--allow-changed KEY` accepts it, and the components and tensors in `names_to_skip` are then not loaded."""
+    """One mismatch. `--allow-changed KEY` accepts it, and the resume then does not load the `names_to_skip`."""
 
     key: str
     text: str
@@ -51,11 +51,15 @@ class Difference:
 def find_differences(
     layout: Layout, fingerprint: Mapping[str, Any], manifest: Manifest, allowed: Collection[str] = ()
 ) -> list[Difference]:
-    """List the mismatches between the job and a checkpoint. World size and strategy may differ freely."""
+    """List the mismatches between the job and a checkpoint. World size and strategy may differ freely.
+
+    `allowed` has the keys of `--allow-changed`.
+    """
     structural = _compare_components(layout, manifest)
     structural += _compare_tensors(layout, manifest)
     structural += _compare_classes(layout.stateful, manifest)
     for name, kind in layout.optimizers.items():
+        # If the user allows other parameters in the model, the optimizer's groups may have other parameters too.
         structural += _compare_optimizer(
             name, kind, layout.groups[name], manifest, names_too="parameters" not in allowed
         )
@@ -70,7 +74,7 @@ def _has_scaled_total(fingerprint: Mapping[str, Any], manifest: Manifest) -> boo
     """Return whether a Session's `total_steps` stands for the same samples as before, at another global batch."""
     saved = manifest.fingerprint
     if not (saved.get("batching") and fingerprint.get("batching") and fingerprint.get("total_steps")):
-        return False
+        return False  # without both batch sizes and a total, the samples cannot be counted
 
     old = Batching(**saved["batching"])
     new = Batching(**fingerprint["batching"])
@@ -85,20 +89,20 @@ def _saved_components(manifest: Manifest) -> set[str]:
 
 
 def _compare_components(layout: Layout, manifest: Manifest) -> list[Difference]:
-    here = {*layout.models, *layout.stateful, *layout.optimizers}
+    current = {*layout.models, *layout.stateful, *layout.optimizers}
     saved = _saved_components(manifest)
     # In a pipeline, names end like `:stage-0-of-2`, and the checkpoint has the components of all stages.
-    own_stages = [match[0] for name in here & saved if (match := _STAGE.search(name))]
+    own_stages = [match[0] for name in current & saved if (match := _STAGE.search(name))]
     if own_stages:
         saved = {name for name in saved if name.endswith(own_stages[0])}  # the other stages check theirs
 
     unsaved = [
         Difference(name, f"{name} state missing: it is not in the checkpoint", frozenset({name}))
-        for name in sorted(here - saved)
+        for name in sorted(current - saved)
     ]
     unexpected = [
         Difference(name, f"{name} was saved, but nothing of that name was passed to Session")
-        for name in sorted(saved - here)
+        for name in sorted(saved - current)
     ]
     return unsaved + unexpected
 
@@ -111,7 +115,7 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
         for name, entry in manifest.tensors.items()
         if name.partition("/")[0] in common_models and without_rank(name) == name and "._extra_state" not in name
     }
-    here = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in common_models}
+    current = {name: shape for name, shape in layout.tensors.items() if name.partition("/")[0] in common_models}
 
     # Training may create, resize or cast a tensor, while a restarted script builds it as it was at first. So "began"
     # has the initial [dtype, *shape] of each such tensor, or None if it did not exist. Either form matches: a buffer
@@ -119,18 +123,20 @@ def _compare_tensors(layout: Layout, manifest: Manifest) -> list[Difference]:
     for component in common_models:
         for name, initial_shape in manifest.values[component].get("began", {}).items():
             full_name = f"{component}/{name}"
-            if initial_shape is None and full_name not in here:
+            if initial_shape is None and full_name not in current:
                 saved.pop(full_name, None)
-            elif initial_shape is not None and here.get(full_name) != saved.get(full_name):
+            elif initial_shape is not None and current.get(full_name) != saved.get(full_name):
                 saved[full_name] = initial_shape
 
-    missing = sorted(here.keys() - saved.keys())
-    surplus = sorted(saved.keys() - here.keys() - layout.lazy)
-    changed = sorted(name for name in here.keys() & saved.keys() if here[name] != saved[name])
+    missing = sorted(current.keys() - saved.keys())
+    surplus = sorted(saved.keys() - current.keys() - layout.lazy)
+    changed = sorted(name for name in current.keys() & saved.keys() if current[name] != saved[name])
     if not (missing or surplus or changed):
         return []
 
-    lines = [f"{_bare(name)}: saved {_shape(saved[name])}, now {_shape(here[name])}" for name in changed[:_MAX_LISTED]]
+    lines = [
+        f"{_bare(name)}: saved {_shape(saved[name])}, now {_shape(current[name])}" for name in changed[:_MAX_LISTED]
+    ]
     lines += [f"{_bare(name)}: not in the checkpoint" for name in missing[:_MAX_LISTED]]
     lines += [f"{_bare(name)}: only in the checkpoint" for name in surplus[:_MAX_LISTED]]
     total = len(missing) + len(surplus) + len(changed)
@@ -164,7 +170,7 @@ def _compare_optimizer(
     """Compare an optimizer's class and number of groups, and with `names_too` the parameters in each group."""
     saved = manifest.values.get(name)
     if saved is None:
-        return []
+        return []  # `_compare_components` reports an optimizer that was not saved
     if saved["kind"] != kind:
         return [Difference(name, f"{name}: saved {saved['kind']}, now {kind}", frozenset({name}))]
     # If training has regrouped the parameters, "began" has the initial groups. Loading then repeats the regrouping.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 _NICER_BY: Final = 5
-"""A third of the training thread's CPU weight.
+"""Added to the thread's nice value, which leaves it a third of the training thread's CPU weight.
 
 A much lower weight would make training wait for the GIL while this thread is descheduled.
 """

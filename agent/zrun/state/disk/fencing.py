@@ -135,6 +135,7 @@ def renew(directory: StoragePath, token: FencingToken) -> bool:
         )
     if check_claim(directory, token):
         return False
+    # The file is missing. If all other claims are gone too, the whole directory was removed.
     removed = not claimed_by(directory)
     store.create(path, token.text())
     return removed
@@ -147,6 +148,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
     may have the same number.
     """
     newest = max(claimed_by(directory), default=0)
+    # In the ordinary case, there is no later claim, and the file is as this attempt wrote it.
     if newest <= token.attempt:
         with contextlib.suppress(FileNotFoundError):
             if get_storage(directory).read(claim_file(directory, token.attempt)) == token.text():
@@ -158,7 +160,7 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
                 f"attempt {token.attempt} is not the newest: attempt {newest} has claimed {directory}"
             )
         if newest < token.attempt:
-            return False
+            return False  # the claim was deferred on a full disk, or somebody has deleted it
     # Either another job owns the directory, or the claim with this attempt's number is not the one it wrote.
     raise CheckpointError(
         f"attempt {token.attempt} has lost {directory}: another run has claimed it", code=ErrorCode.CHECKPOINT_UNUSABLE

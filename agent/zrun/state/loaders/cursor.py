@@ -42,8 +42,8 @@ class Cursor:
         an epoch    begin_pass, [the framework iterates], state_dict, ..., end_pass
         a resume    load_state_dict, seek, [the framework iterates, and drops the last trained batches], ...
 
-    Each loader has a LoaderCursor, which takes the marks at the `base_loader`, the loader inside the framework's wrappers.
-    This class hands each of them its *pass*, one iteration over that loader, and combines the outcomes of their seeks.
+    Each loader has a LoaderCursor, which takes the marks at the `base_loader` inside the framework's wrappers. This
+    class hands each of them its *pass*, one iteration over that loader, and combines the outcomes of their seeks.
     """
 
     def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
@@ -136,10 +136,11 @@ class Cursor:
     # Saving and resuming
 
     def state_dict(self, unread: int, batches: int) -> list[dict[str, Any]]:
-        """Return the state after `batches` were trained on, of which a resume passes over the first `unread`."""
+        """Return the state after `batches` were trained on, of which a resume skips the first `unread`."""
         return [cursor.state_dict(unread, batches) for cursor in self._cursors]
 
     def load_state_dict(self, state: list[dict[str, Any]] | None) -> None:
+        # The save has no marks, or is of another number of loaders. The resume then reads the epoch from its start.
         if state is None or len(state) != len(self._cursors):
             state = [{} for _ in self._cursors]
         self.end_pass()
@@ -162,7 +163,7 @@ class Cursor:
         With `gather`, this is collective.
 
         Args:
-            unread: How many batches to pass over. The caller must drop at least one more.
+            unread: How many batches to skip. The caller must drop at least one more.
             reset: Returns the generators and the datasets' attributes to the start of the epoch, after a failed seek.
             reading: Surrounds each read.
 
@@ -244,8 +245,8 @@ class Cursor:
         # Unless the cursor follows the loaders of every rank, some rank skips by index and would miss the gather below.
         if not self.outcome.is_followed:
             return False
-        # A doubtful seek is rejected only if reading again is quick. Finishing that read leaves a position to which
-        # later resumes can seek.
+        # A seek that has not failed was doubtful, and was rejected because reading again is quick. Finishing that read
+        # leaves a position to which later resumes can seek.
         if self.outcome.quality != Quality.FAILED:
             return False
 

@@ -57,10 +57,13 @@ class CheckpointManager:
     """One rank's checkpoints in `directory`. The rank and world size are those of the default process group.
 
     A Checkpointer does the reading and writing. This class adds the policy: when a save is due, how failures count, and
-    what the agent is told. StateSaver calls `restore` or `adopt`, and then `save_initial_state`. After each step it asks `due`,
-    and if the ranks have `agree_to_save`, calls `save` or `save_now`. `finish` or `abandon` ends the training.
+    what the agent is told. StateSaver calls it in this order:
 
-    One save goes through three steps, and only one is in flight at a time:
+        before the first step   `restore` or `adopt`, and then `save_initial_state`
+        after each step         `due`, and for a save `agree_to_save`, followed by `save` or `save_now`
+        at the end              `finish`, or `abandon` after an exception
+
+    One save has three parts, and only one save is in flight at a time:
 
     1. `_request` has the Checkpointer copy the state, and start a thread that writes it.
     2. That thread ends by calling `_report_outcome`, so the agent hears of the result at once.
@@ -135,6 +138,7 @@ class CheckpointManager:
         self.frozen_save_policy = FrozenSaves(context, self._checkpointer)
         """Decides whether a save may omit the frozen tensors, which training does not change."""
 
+        # The job is to go back to an earlier checkpoint. That must happen before this process loads any state.
         if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpointer.roll_back(settings.rollback_step)
         self._consensus = self._checkpointer.consensus
@@ -239,7 +243,7 @@ class CheckpointManager:
 
     def _note_source(self, restored: RestoreResult, step: int) -> None:
         """Note where the state of `step` has come from, which decides how soon it must be saved."""
-        # `has_own_checkpoint` means that this job has a checkpoint of its own. `tier` is "disk", "memory" or "peer".
+        # `tier` is "disk" for a checkpoint, "memory" for a snapshot on this node, or "peer" for one on another node.
         self._lacks_own_checkpoint = not restored.has_own_checkpoint
         self._from_local_snapshot = restored.tier == "memory"
         self._from_other_run = restored.tier == "disk" and not restored.has_own_checkpoint
@@ -321,7 +325,7 @@ class CheckpointManager:
             # The state is copied now, but the write is held back, so that it takes no cores from the first step.
             if not self._request(progress, hold_s=_HELD_S):
                 return
-            # Write at once if that is quick, or if the source is another run's checkpoint, which may be deleted.
+            # Write at once if the source is another run's checkpoint, which may be deleted, or if the write is quick.
             if (
                 self._from_other_run
                 or max(self._consensus.gather_integers(self._checkpointer.staged_bytes)) <= _AWAITED_BYTES
@@ -402,7 +406,7 @@ class CheckpointManager:
                 f"the save of step {checkpointer.in_flight_step} did not finish in time and was abandoned"
             )
 
-    # The three steps of one save
+    # The three parts of one save
 
     def _request(self, progress: Progress, reusable: Reusable | None = None, hold_s: float = 0.0) -> bool:
         """Start a save. Return False if the step is already saved or its state cannot be saved."""
@@ -412,6 +416,7 @@ class CheckpointManager:
             self._reports.report_failure(step, first_node.refusal())
             return False
 
+        # A step may be requested twice, as by a periodic save and then a stop. It is written only once.
         waited_s = 0.0 if checkpointer.in_flight_step == step else self._wait_for_previous_save()
         if step in (self._saved_step, checkpointer.in_flight_step):
             return False
@@ -446,7 +451,8 @@ class CheckpointManager:
         checkpointer = self._checkpointer
         while not checkpointer.wait(_WARN_EVERY_S):
             self._reports.warn_on_rank_zero(
-                f"training is waiting for the save of step {checkpointer.in_flight_step}, which {checkpointer.save_stage_text} "
+                f"training is waiting for the save of step {checkpointer.in_flight_step}, "
+                f"which {checkpointer.save_stage_text} "
                 f"(started {time.monotonic() - self._requested_at:.0f} s ago)"
             )
 

@@ -34,10 +34,9 @@ class SnapshotSurvey:
         self._local = build_index(find_local_files(), job)
         """The index of this node's slots. `by_rank[key][rank]` is one slot."""
         self._peers = Peers.from_json(env.get(env.PEERS))
-        """Its `nodes` has the (address, port) of each node's agent, by node rank."""
+        """Its `nodes` has the (address, port) of each agent, by node rank. Its `key` is the secret for asking them."""
         self.nodes = max(1, len(self._peers.nodes))
         self.unreachable_node_errors: list[str] = []
-        """The error of each node that did not answer."""
         self._listings = self._ask_all(node for node in range(self.nodes) if node != node_rank)
         """The answer of each other node, by node rank. Its `copies` are the slots and mirrors that the node holds."""
 

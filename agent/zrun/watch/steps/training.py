@@ -151,7 +151,8 @@ class Training:
         self.protection_reporter.is_due = True
         if not self.savers:
             self._request = StopKind.NONE
-            # After a stop, the agent would otherwise end the rank in the middle of its cleanup.
+            # Without the flag, the agent stops the rank with a signal. So the flag stays after a stop, where a signal
+            # would cut off the rank's cleanup, and under Session, whose loop stops at a step anyway.
             if not (self.has_stopped or self.uses_session):
                 self.rank.lower_flag(Flag.STOPS_AT_STEP)
 
@@ -258,13 +259,14 @@ class Training:
             if saver.acts_unasked and saver in self.savers:
                 with saver.guard:
                     saver.snapshot(last=last)
-        # After a hand-over, the script's own signal handler is in charge of ending the rank.
+        # Nothing more is saved after a stop, or once the script's own signal handler is in charge of ending the rank.
         if self.has_stopped or script_handlers.script_owns_exit(self.rank):
             return
 
         request = StopKind.NONE if last else self.pending_request()
         has_handler = False
         for saver in tuple(self.savers):
+            # Skip a saver that was removed during this loop, or that acts only on request while there is none.
             if saver not in self.savers or (request is StopKind.NONE and not saver.acts_unasked):
                 continue
             with saver.guard:
@@ -290,7 +292,8 @@ class Training:
         if request is StopKind.STOP and not self.has_stopped:
             self._report_stop(status)
             return self._may_stop_now(saver)
-        return status is not SaveStatus.POSTPONED  # this step cannot be resumed from
+        # A saver postpones its save if the training could not be resumed from this step.
+        return status is not SaveStatus.POSTPONED
 
     def _report_stop(self, status: SaveStatus) -> None:
         """Tell the agent of the first saver's save at once, because the time may not suffice for anything more."""
@@ -312,7 +315,7 @@ class Training:
         return saver.on_any_rank(is_out_of_time)
 
     def give_up_stop_if_late(self, *, in_loop: bool) -> None:
-        """Leave the requested stop to the agent's signal, if the script has left its loop or no save has begun in time.
+        """Leave the requested stop to the agent's signal, if no save has begun in time or the script has left its loop.
 
         A source whose next safe point may never come calls it during a stop, from any thread.
         """

@@ -41,7 +41,7 @@ def hide_rank_variables(
 def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
     """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK.
 
-    It then trains as the only rank. That does not apply in a process that it has forked, where `host.is_forked_child` is set.
+    It then trains as the only rank. A process that it has forked is not that rank, and so does not get them.
     """
 
     def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -63,8 +63,8 @@ def find_nodes(command: CommandDescription) -> Nodes | None:
         return None
     port = int(env.get("MASTER_PORT"))
     if not command.runs_once_per_node:
-        # Nothing is hidden from an ordinary script, and its own process group uses MASTER_PORT. A launcher that it
-        # calls needs another port. Add 2, because the kernel hands out ports in steps of two.
+        # This is an ordinary script, which runs once per rank and keeps its variables. Its own process group uses
+        # MASTER_PORT, so a launcher that it calls needs another port. The kernel hands out ports in steps of two.
         port += 2
     return Nodes(count, int(env.get("GROUP_RANK")), env.get("MASTER_ADDR"), port)
 

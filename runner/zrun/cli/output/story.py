@@ -77,6 +77,7 @@ class Story:
         previous_state = self._state
         self._state = record["state"]
         reason = without_cause(record["reason"], self._cause)
+        # An empty reason, or the routine wait for the ranks, adds nothing. So only a change of state is shown.
         if not reason or "waiting for the workers on" in reason:
             return "" if previous_state == self._state else self._state
         return f"{self._state}: {reason}"

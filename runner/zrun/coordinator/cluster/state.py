@@ -18,8 +18,8 @@ from zrun.decisions.views.schema import JobStatus
 class ClusterState:
     """The part of `Cluster` for code that only reads. Such code must not modify the objects that it holds.
 
-    Four members describe the nodes. `node_table` has what each has reported, and `order_book` what each has been ordered. `agent_links`
-    are the open connections. `node_registry` has the journaled join tokens, faults and quarantines.
+    `node_table` has what each node has reported, and `order_book` what each has been ordered. `node_registry` has the
+    journaled join tokens, faults and quarantines.
     """
 
     def __init__(
@@ -27,11 +27,11 @@ class ClusterState:
     ) -> None:
         self.clock = clock
         self.silence_clock = silence
+        """Times the nodes' silence. Unlike `clock`, it hardly advances while the coordinator itself is stalled."""
         self.log = log
         self.environments = EnvironmentStore(log)
         self.jobs: dict[str, JobRecord] = {}
         self.unfinished_jobs: dict[str, JobRecord] = {}
-        """Jobs that have not finished."""
         self.jobs_by_node: dict[str, set[str]] = {}
         """Node -> jobs that may use it."""
         self.node_table = NodeTable()
@@ -62,10 +62,10 @@ class ClusterState:
 
     def why_node_unavailable(self, node_entry: NodeEntry) -> str:
         """Return why no job may start on this node, or an empty string."""
-        closed = eligibility.unavailable_reason(
+        reason = eligibility.unavailable_reason(
             node_entry, self.node_registry, self.clock.now(), self.silence_clock.now
         )
-        return closed or orphans.blocking_reason(node_entry, self.jobs)
+        return reason or orphans.blocking_reason(node_entry, self.jobs)
 
     def find(self, name: str) -> JobRecord | None:
         """Look a job up by id, then by name (the newest), then by unique id prefix."""

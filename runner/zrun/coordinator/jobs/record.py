@@ -64,12 +64,12 @@ class JobEnvironment:
 class JobRecord:
     """One job in the coordinator.
 
-    `handle` passes each journaled event to `machine`, which decides, and to `event_summary`, which keeps the same fact from
-    being journaled twice. After a restart, those two are rebuilt by replaying the journal, starting from a periodic
-    copy, the `saved_state`, if there is one.
+    `handle` passes each journaled event to `machine`, which decides, and to `event_summary`, which keeps the same fact
+    from being journaled twice. A restarted coordinator rebuilds those two by replaying the journal. It starts from
+    `saved_state`, a periodic copy of them, if there is one.
 
-    `watchdog_state` (the detectors) and `chart_series` (the charts) follow the agents' reports instead. `views` and `run_files`
-    present all of it to the user.
+    `watchdog_state` and `chart_series` follow the agents' reports instead. `views` and `run_files` present all of it to
+    the user.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class JobRecord:
         self.restored_event_number = 0
         """Event number of the saved state that this job was restored from."""
         self.events_since_save = 0
-        """Events since the last saved state."""
+        """The number of events since the last `saved_state`."""
 
         self._submitted_spec = spec_from_dict(submitted.spec)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
@@ -115,7 +115,6 @@ class JobRecord:
         self.watchdog_state = WatchdogState(TimingStore(self.folder, file_writer, self._submitted_spec))
         self.chart_series = Series(self.folder, file_writer)
         self.last_event_number = entry.n
-        """The number of the newest event that the job's machine has handled."""
         self.max_duration_start = saved_state.clock_from if saved_state else math.inf
         """The Unix time from which max_duration counts: the start of the launch's first attempt.
 
@@ -200,11 +199,12 @@ class JobRecord:
         self.event_summary.note(entry.event, entry.at)
         self.last_event_number = entry.n
 
-        # Each launch gets the full max_duration: from its next attempt, or from now if the job was only interrupted.
+        # Each launch gets the full max_duration. After the resume of an ended job, it counts from the next attempt.
         if isinstance(entry.event, Command) and entry.event.what == "resume" and self.state.has_ended:
             self.max_duration_start = math.inf
-        if isinstance(entry.event, Command) and entry.event.what == "relaunched":  # its attempt may be running
-            # This restarts a running clock. One that has not started stays infinite.
+        # A job that was only interrupted is "relaunched", and its attempt may still be running. So max_duration counts
+        # from now. If no attempt has begun yet, `max` leaves the start infinite.
+        if isinstance(entry.event, Command) and entry.event.what == "relaunched":
             self.max_duration_start = max(self.max_duration_start, parse_timestamp(entry.wall_timestamp))
 
         previous_attempt = self.state.attempt
@@ -219,7 +219,7 @@ class JobRecord:
         if self.spec is not previous_spec:
             self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
         if self.state.attempt != previous_attempt:
-            # This starts the clock if it is still infinite. A later attempt leaves it unchanged.
+            # The launch's first attempt replaces the infinite start. For later attempts, `min` changes nothing.
             self.max_duration_start = min(self.max_duration_start, parse_timestamp(entry.wall_timestamp))
             self.event_summary.forget_before(self.state.attempt)
         if (self.state.attempt, len(self.state.incidents)) != (previous_attempt, previous_incidents):

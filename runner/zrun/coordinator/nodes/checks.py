@@ -114,7 +114,7 @@ class NodeCheck:
         pair = self._tests[number].nodes
         settings = self._settings
         if (link := self._cluster.agent_links.get(node)) is None:
-            return
+            return  # its agent is disconnected, which `Check` learns through `_is_present`
 
         addresses = self._addresses[pair[0]], self._addresses[pair[1]]
         gpus = min(map(self._count_gpus, pair))
@@ -169,11 +169,11 @@ class NodeChecks:
         for job in self._cluster.unfinished_jobs.values():
             incident = incident_under_check(job.state)
             if incident is None and not nodes_under_start_check(job.state):
-                continue
+                continue  # the job waits for no check, neither after an incident nor before its start
 
             number = incident.number if incident is not None else 0
             if (check := self._job_checks.get((job.id, number)) or self._start(job)) is None:
-                continue
+                continue  # its nodes may still be reconnecting, so the next poll tries again
             if (verdict := check.poll()) is None:
                 running[job.id, number] = check
             else:

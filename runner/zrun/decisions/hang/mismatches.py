@@ -61,7 +61,7 @@ def prove_mismatch(standings: Standings) -> WaitCause | None:
     """
     for members in _by_group(standings):
         reached_by_all = min(position.sequence for position in members.values())
-        # `oldest_unfinished` without `is_inside_collective` means that the rank has left an asynchronous collective unfinished, and gone on.
+        # A rank has an unfinished collective if it is inside one, or has started an asynchronous one and gone on.
         oldest = {
             rank: position.first_unfinished
             for rank, position in members.items()

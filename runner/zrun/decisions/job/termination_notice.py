@@ -25,6 +25,7 @@ def handle_termination_notice(context: EventContext, node: Member, *, term_seen:
         if not becomes_preemption:
             return
 
+    # A SIGTERM counts only if it has hit the current attempt, while that may still have processes.
     if term_seen and node.attempt == job.attempt and job.stage in ACTIVE_STAGES:
         preempt(context, None, f"external SIGTERM received on {node.name}{_reason_suffix(node)}")
     elif node.leaving_in_s is not None and job.latest_attempt is not None:
@@ -35,7 +36,7 @@ def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, 
     """Restart the job without the node. Preempt it instead if it has no other node, or may not restart."""
     job = context.job
     if job.shared and job.stage not in ACTIVE_STAGES:
-        return  # the job has no workers there, and the next attempt may get another node
+        return  # no rank is running, and a cluster that serves several jobs may give the next attempt another node
 
     why = f"{node.name} leaves within {leaving_in_s:g} s{_reason_suffix(node)}"
     # An agent that knows no deadline counts down from `preempt.grace`. A time close to that is not the scheduler's,
@@ -62,7 +63,7 @@ def _has_no_node_to_restart_on(job: Job) -> bool:
     """Return whether a restart is under way although every node is leaving, so that it should become a preemption.
 
     A scheduler's signal to all processes looks like one node's departure if it reaches an agent first, and so starts a
-    restart. That restart goes on if the cluster is `shared`, and may offer other nodes, or under a policy before V7.
+    restart.
     """
     if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
         return False

@@ -21,7 +21,7 @@ class SlownessWatch:
         self.mean_time_account: Account | None = None
         """The mean of the latest accounts of the *typical* ranks: all but those that only wait while others save."""
         self.last_interval_account: Account | None = None
-        """What those ranks have spent between the last two looks."""
+        """What those ranks have spent between the last two calls of `look`."""
         self._accounts: Mapping[int, Account] = {}
         self._slow_saves = SlowSaveDetector()
         self._data_wait = DataWaitDetector()
@@ -45,6 +45,7 @@ class SlownessWatch:
         self._accounts = dict(accounts)
         self.mean_time_account = job_account(accounts)
 
+        # The ranks differ at the first call, for example, or when one more node has begun to report.
         if accounts.keys() != earlier.keys() or mean_of_all_ranks.total_s < mean_account(earlier.values()).total_s:
             self.last_interval_account = None
             self._slow_saves = SlowSaveDetector()

@@ -29,7 +29,6 @@ class LiveNode:
     """A node's latest report on the job's current attempt."""
 
     report_age_s: float = 0.0
-    """Age of the report."""
     connected: bool = True
     rows: Sequence[RankRow] = ()
     """The heartbeats of its ranks, for the newest attempt only."""
@@ -52,7 +51,6 @@ class LiveNode:
     """The host memory that zrun holds on the node, by use."""
     usage: NodeUsage | None = None
     uses_session: bool = False
-    """The script uses zrun's Session."""
     newest_snapshot: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
     time_accounts: Mapping[int, Account] = field(default_factory=dict)
@@ -158,7 +156,7 @@ def rank_view(
 
     collective = name_collective(row.coll_op, row.collectives_entered, standings)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
-        # Show no sequence number. A send has none, and the host's is ahead of the one at which its GPU is stuck.
+        # Show no sequence number. The host's is ahead of the one at which a stalled GPU is stuck, and a send has none.
         collective = row.coll_op
 
     return {

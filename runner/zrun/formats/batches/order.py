@@ -126,6 +126,7 @@ class ShardOrder:
         _, shards, starts = self._cached_epoch
 
         # Take consecutive samples from one shard at a time. `visit` is that shard's index in the epoch's order.
+        # With the lengths [3, 2] and `shards` [1, 0], `starts` is [0, 2, 5], and the epoch's samples are 3, 4, 0, 1, 2.
         samples: list[int] = []
         while len(samples) < count:
             position = start + len(samples)

@@ -83,9 +83,10 @@ class Reader:
         shape = self._addresses.without_nodes(shape)
 
         timeless = self._without_times(shape)
-        # A recent time is masked in the name of an output. In the name of an input, it selects what is read.
+        # The shape stays if it has no recent time, or if it names an input, where the time selects what is read.
         if timeless == shape or self._is_input(operand):
             return Value(text, shape, is_place=bool(_NAMED_AFTER_NODE.search(shape)))
+        # This names an output after the current time, like `out/20260101-1200`.
         return Value(text, timeless, is_place=True)
 
     def has_date(self, text: str) -> bool:

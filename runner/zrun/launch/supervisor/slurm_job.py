@@ -29,14 +29,14 @@ _PER_TASK: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class SlurmJob:
-    """Identifies a Slurm job. `array_task` is the array task id, if any; each task has its own run."""
+    """Identifies a Slurm job. In a job array, each `array_task` has its own run."""
 
     id: str
     requeue_count: int = 0
     array_task: str = ""
 
     def to_text(self) -> str:
-        """Return the text `ID RESTARTS [TASK]`, which `read` parses."""
+        """Return the text `ID REQUEUE_COUNT [ARRAY_TASK]`, which `read` parses."""
         return f"{self.id} {self.requeue_count} {self.array_task}".rstrip()
 
     def name_in(self, facts: dict[str, str]) -> str:
@@ -51,8 +51,8 @@ class SlurmJob:
 def from_env() -> SlurmJob | None:
     if not (job := env.get("SLURM_JOB_ID")):
         return None
-    restarts = env.get("SLURM_RESTART_COUNT", "0")
-    return SlurmJob(job, int(restarts) if restarts.isdigit() else 0, env.get("SLURM_ARRAY_TASK_ID"))
+    requeue_count = env.get("SLURM_RESTART_COUNT", "0")
+    return SlurmJob(job, int(requeue_count) if requeue_count.isdigit() else 0, env.get("SLURM_ARRAY_TASK_ID"))
 
 
 def read(text: str) -> SlurmJob | None:
@@ -60,8 +60,8 @@ def read(text: str) -> SlurmJob | None:
     words = text.split()
     if not words:
         return None
-    restarts = int(words[1]) if len(words) > 1 and words[1].isdigit() else 0
-    return SlurmJob(words[0], restarts, words[2] if len(words) > 2 else "")
+    requeue_count = int(words[1]) if len(words) > 1 and words[1].isdigit() else 0
+    return SlurmJob(words[0], requeue_count, words[2] if len(words) > 2 else "")
 
 
 def other_nodes() -> list[str]:
@@ -227,6 +227,7 @@ def requeue_without(job: SlurmJob, node: str) -> str:
     """Requeue the enclosing job and exclude a node from it. Return an error message, or "" on success."""
     facts = describe(job.id)
     name = job.name_in(facts)
+    # scontrol prints "(null)" for an empty list. A job with `--nodelist` may require the very node to be excluded.
     if facts.get("ReqNodeList") != "(null)":
         return "the job requires specific nodes" if facts else "slurmctld does not answer"
 

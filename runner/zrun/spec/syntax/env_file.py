@@ -9,7 +9,10 @@ from zrun.core.errors import UsageError
 
 
 def read_env_files(paths: Sequence[Path], caller: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of all files; later ones win. Raises UsageError, which never quotes a value."""
+    """Return the variables of all files; later ones win. Raises UsageError, which never quotes a value.
+
+    A `${NAME}` in a value refers to an earlier line or file, or else to `caller`, the environment of the user's shell.
+    """
     values: dict[str, str] = {}
     for path in paths:
         values |= _read(path, {**caller, **values})
@@ -38,7 +41,7 @@ def _read(path: Path, known: Mapping[str, str]) -> dict[str, str]:
         name = entry.key
         value = entry.value
         if name is None and not entry.error:
-            continue
+            continue  # a comment, or only blank lines
         if name is None or value is None or "\0" in value or not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
             # An entry's text begins with the blank lines before it.
             line = entry.original.line + source[: len(source) - len(source.lstrip())].count("\n")

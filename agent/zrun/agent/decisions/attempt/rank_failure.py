@@ -26,7 +26,8 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
         return None
 
     report = _error_to_blame(worker, job_failing=job_failing)
-    # A rank that has `died_after_success` had finished its script, and only its process failed to exit cleanly.
+    # An error counts if it came before any signal from zrun, since a later one may be that signal's effect. It does not
+    # count if the script had finished, and only its process failed to exit cleanly (`died_after_success`).
     if (
         report is not None
         and _precedes_signal(worker, float(report.get("at") or 0.0))
@@ -39,6 +40,7 @@ def failure_of(worker: WorkerRecord, node: str, *, job_failing: bool, why: str) 
         return build_failure(
             worker, node, FailureKind.EARLY, at, {}, "exited with code 0 before the other ranks finished"
         )
+    # A finished script has failed after all if zrun had to end its process in the middle of a save.
     if worker.died_after_success and worker.in_save and ended_by_us(worker):
         reason = "its last save had stalled and is incomplete: zrun ended the process"
         return build_failure(
@@ -62,6 +64,7 @@ def _error_to_blame(worker: WorkerRecord, *, job_failing: bool) -> RankEvent | N
 
 def _thread_error(worker: WorkerRecord) -> RankEvent | None:
     """Return a background thread's exception if the process then failed by itself, not by an external signal."""
+    # A process sends SIGABRT to itself, as when native code fails.
     failed_by_itself = not worker.alive and not ended_by_us(worker) and (worker.exit_code or worker.signal == "SIGABRT")
     event = worker.if_current_step(worker.thread_error) if failed_by_itself else None
     # The thread's report says nothing about the exit code of the process.
@@ -88,6 +91,7 @@ def _classify_exit(worker: WorkerRecord, why: str) -> tuple[FailureKind | None, 
         how = worker.signal or ("" if worker.exit_code is None else f"code {worker.exit_code}")
         return FailureKind.ENDED_BY_US, "ended by zrun" + (f" ({how})" if how else "") + (f": {why}" if why else "")
     if worker.oom:
+        # The kernel kills with a signal. If the rank has exited without one, the victim was a child, such as a worker.
         whom = "" if worker.signal else "a child process was "
         return FailureKind.OOM, f"{whom}killed by the kernel: out of memory"
     if worker.signal is not None and worker.eviction_notice:

@@ -51,7 +51,7 @@ def choose_nodes(
             usable_nodes.append(node.name)
 
     if len(usable_nodes) < spec.nodes_min:
-        # False sorts first, so the previous attempt's nodes are taken first.
+        # Too few nodes are healthy, so add unhealthy ones. False sorts first, which favours the previous attempt's.
         unhealthy.sort(key=lambda name: name not in prefer)
         usable_nodes += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(usable_nodes)]
     if len(usable_nodes) < spec.nodes_min:
@@ -84,8 +84,8 @@ def choose_spares(
     """Choose up to `placement.spares` spare nodes, preferring the current ones in `before`."""
     if not spec.placement.spares:
         return ()
-    good = find_available_nodes(nodes, spec, assigned)
-    return tuple(sorted(good, key=lambda name: (name not in before, name))[: spec.placement.spares])
+    available = find_available_nodes(nodes, spec, assigned)
+    return tuple(sorted(available, key=lambda name: (name not in before, name))[: spec.placement.spares])
 
 
 def _assign_node_ranks(good: list[str], most: int, prefer: Sequence[str], spares: Sequence[str]) -> tuple[str, ...]:

@@ -77,7 +77,7 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     sample_decision = decide_for_samples(job, incident)
     quarantine = sample_decision or decide_quarantine(job, attempt, verdict)
 
-    # Rule 1: data was left out, and the error came all the same. The proposal is then to `data_to_unquarantine` that quarantine.
+    # Rule 1: data was left out, and the error came all the same. So it is a bug, and that data is taken back.
     if quarantine is not None and quarantine.data_to_unquarantine:
         return _blame_code_after_skip(job, quarantine, history)
 
@@ -88,7 +88,7 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
     if quarantine is None and awaits_next_strike(job, incident):
         return Blame(Culprit.UNDECIDED)
 
-    # Rule 3: an error that returns in each epoch is a bug, although the job makes progress.
+    # Rule 3: an error that returns in each epoch, or after each save, is a bug, although the job makes progress.
     if recurs_in_each_epoch(history):
         return _blame_place_in_epoch(history)
 
@@ -176,7 +176,7 @@ def _is_independent_of_data(occurrence: Occurrence) -> bool:
 def _blame_bug_in_first_step(job: Job, occurrences: list[Occurrence]) -> Blame | None:
     """Blame a bug if all ranks have failed in the job's first step (rule 5): nothing shows that the code can work."""
     if len(occurrences) < 2:
-        return None
+        return None  # a single failure may be chance
 
     latest = occurrences[-1]
     failure = latest.failure
@@ -217,15 +217,15 @@ def _blame_repeat(occurrences: list[Occurrence]) -> Blame:
 def _blame_bug(reason: str, occurrences: list[Occurrence]) -> Blame:
     """Blame a bug, and say so if the step had the epoch's short last batch.
 
-    A rank reports a `usual_size` only for such a batch. A retry that has resumed just before the batch has seen no
+    A rank reports a `full_batch_size` only for such a batch. A retry that has resumed just before the batch has seen no
     other size, so any attempt's report counts.
     """
     sizes = [occurrence.full_batch_size for occurrence in occurrences if is_script_exception(occurrence)]
-    usual_size = next(filter(None, sizes), None)
-    if usual_size is None:
+    full_batch_size = next(filter(None, sizes), None)
+    if full_batch_size is None:
         return Blame(Culprit.BUG, reason)
 
-    reason += f"; the step has the epoch's short last batch, with fewer than the usual {usual_size} samples"
+    reason += f"; the step has the epoch's short last batch, with fewer than the usual {full_batch_size} samples"
     return Blame(Culprit.BUG, reason, _SHORT_BATCH_HINT)
 
 
