@@ -79,7 +79,8 @@ class JobMirrors:
     def __init__(self) -> None:
         self._mirrors: list[Mirror] = []
         self._sources: list[MirrorSource] = []
-        self._placed_for: tuple[LaunchPlan, int] | None = None
+        self._layout: tuple[LaunchPlan, int] | None = None
+        """The plan and the number of local ranks for which `_sources` was computed."""
 
     def poll(self, job: JobRunner, plan: LaunchPlan, shim: ShimClient) -> str:
         """Mirror the sources, pace the local ranks and set `job.mirrored_step`.
@@ -123,9 +124,9 @@ class JobMirrors:
         """Find out which nodes this one mirrors, whenever the attempt's layout has changed."""
         state = job.machine.state
         layout = (plan, len(state.record.workers))
-        if layout == self._placed_for:  # there may be thousands of peers
+        if layout == self._layout:  # searching again is costly, since there may be thousands of peers
             return
-        self._placed_for = layout
+        self._layout = layout
         self._sources = find_sources(*layout)
         while len(self._mirrors) < len(self._sources):
             self._mirrors.append(Mirror(partial(self._limit, job), partial(_warn, state)))

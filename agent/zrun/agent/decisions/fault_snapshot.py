@@ -22,7 +22,11 @@ def drive_snapshot(state: NodeState, ending: Ending | None) -> None:
     record = state.record
     # `keep` marks an ending after a fault, which another attempt may follow.
     failed = state.doing == Doing.FAILED or (ending is not None and ending.keep and state.doing == Doing.RUNNING)
-    if not failed or record.snapshot_until is not None or record.is_kill_pending:
+    if not failed:
+        return
+    if record.snapshot_until is not None:  # the wait has begun already
+        return
+    if record.is_kill_pending:  # it is too late to ask
         return
 
     snapshot_workers = [worker for worker in record.living_workers if worker.can_snapshot]

@@ -125,7 +125,9 @@ def _drive_torchrun(state: NodeState) -> None:
 
     is_launched = record.launch_count and not record.relaunching
     awaits_port = plan.node_rank and not plan.master_port
-    if is_launched or awaits_port:
+    if is_launched:
+        return
+    if awaits_port:  # node rank 0 has yet to pick it
         return
     if plan.nnodes > 1 and not record.folder_shared:
         if not record.dir_check_requested:

@@ -56,7 +56,7 @@ class JobStorage(RunStorage):
     def restore(self, paths: AttemptPaths, first_rank: int) -> None:
         """Recreate the attempt's directory if the script has deleted it, because the ranks and standbys write there."""
 
-        def restore() -> bool:
+        def recreate_if_deleted() -> bool:
             if not self.deletion_watch.is_deleted(paths.attempt_dir, time.monotonic()):
                 return False
             # This raises if the project around the runs is gone too: a deleted project stays deleted.
@@ -68,7 +68,7 @@ class JobStorage(RunStorage):
             return True
 
         with contextlib.suppress(OSError):  # tried again at the next check
-            if self.deletion_watch.is_due(time.monotonic()) and self.thread.call(restore):
+            if self.deletion_watch.is_due(time.monotonic()) and self.thread.call(recreate_if_deleted):
                 self._warn("the run directory was deleted, with its earlier logs and checkpoints; see --run-dir")
 
     def put_output_back(self, attempt: int) -> None:

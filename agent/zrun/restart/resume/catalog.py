@@ -157,8 +157,10 @@ class Catalog:
     def find_save_with_terms(self, step: int) -> tuple[Path, SaveTerms] | None:
         """Return the checkpoint saved after the job's `step`, and how a restart would use it, if it would."""
         chosen = self._select_in_training()
-        if chosen.path is None or self._rank.settings.resume == "never" or self._step_of_save.get(chosen.path) != step:
-            return None
+        if chosen.path is None or self._rank.settings.resume == "never":
+            return None  # a restart would load no checkpoint
+        if self._step_of_save.get(chosen.path) != step:
+            return None  # a restart would load another one
 
         candidate = replace(self._candidate(chosen.path), lacks=chosen.lacks)
         lacks = "a part of the trained state" if candidate.lossy else str(chosen.lacks)

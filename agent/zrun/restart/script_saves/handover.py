@@ -111,8 +111,7 @@ class Handover:
         if not defect:
             return
 
-        # Unless all nodes share the save's folder, a file that seems to be missing may be on another node.
-        # The save then stays where it is.
+        # Leave the save alone unless all nodes share its folder: a file that seems missing may be on another node.
         first_path = min(save.created_paths, default=None)  # a folder sorts before its files
         if not self.is_shared(save.id.attempt, first_path):
             return
@@ -128,7 +127,13 @@ class Handover:
 
     def checkpoint_for_option(self) -> Checkpoint | None:
         """Return the checkpoint to pass through the script's resume option, or None to leave that option alone."""
-        return None if self._is_left_to_others() or self.is_withheld or self._is_export_refused() else self.newest
+        if self._is_left_to_others():
+            return None
+        if self.is_withheld:  # zrun restores the loop itself
+            return None
+        if self._is_export_refused():  # earlier attempts have passed it in vain
+            return None
+        return self.newest
 
     def _is_export_refused(self) -> bool:
         """Whether the newest save is an export, and the script has accepted none of zrun's values for one."""

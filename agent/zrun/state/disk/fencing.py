@@ -88,7 +88,8 @@ def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> 
     except FileExistsError:
         raise CheckpointError(f"attempt {number} has already claimed {directory}: is it running twice?") from None
     except OSError as error:
-        if not (resumed_from and is_full(error)):
+        may_defer_claim = resumed_from and is_full(error)
+        if not may_defer_claim:
             raise
         late = True
 
@@ -154,7 +155,8 @@ def check_claim(directory: StoragePath, token: FencingToken) -> bool:
             if get_storage(directory).read(claim_file(directory, token.attempt)) == token.text():
                 return True
 
-    if _owner(read_owners(directory)) in {token.job, None}:
+    is_ours_or_unclaimed = _owner(read_owners(directory)) in {token.job, None}
+    if is_ours_or_unclaimed:
         if newest > token.attempt:
             raise CheckpointError(
                 f"attempt {token.attempt} is not the newest: attempt {newest} has claimed {directory}"

@@ -240,7 +240,11 @@ class Cursor:
 
         With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
         """
-        if position != COMPARED_BATCHES or position >= target or self._rank.settings.strict:
+        if position != COMPARED_BATCHES:
+            return False
+        if position >= target:  # nothing is left to read
+            return False
+        if self._rank.settings.strict:  # a strict job never takes this shortcut
             return False
         # Unless the cursor follows the loaders of every rank, some rank skips by index and would miss the gather below.
         if not self.outcome.is_followed:

@@ -319,7 +319,8 @@ class CheckpointManager:
     def save_initial_state(self, progress: Progress) -> None:
         """Save the starting state. Collective. Raises CheckpointError if a Session could never save."""
         self._check_directory_is_usable(progress.strategy)
-        if not (self._lacks_own_checkpoint and self._settings.save_initial):
+        needs_initial_save = self._lacks_own_checkpoint and self._settings.save_initial
+        if not needs_initial_save:
             return
         with in_phase(self._context, Phase.SAVE):
             # The state is copied now, but the write is held back, so that it takes no cores from the first step.

@@ -50,9 +50,10 @@ class ScriptKinds:
         if self._is_done:
             return
         self._steps += 1
-        may_warm_up = self._steps <= _WARM_UP_STEPS and any(name in sys.modules for name in _LOOP_MODULES)
-        if self._kinds or not may_warm_up:
-            self.warn()
+        may_be_warming_up = self._steps <= _WARM_UP_STEPS and any(name in sys.modules for name in _LOOP_MODULES)
+        if not self._kinds and may_be_warming_up:
+            return  # it is too early to call this a plain loop, since a Trainer, for example, may still begin
+        self.warn()
 
     def warn(self) -> None:
         """Warn of the fields that have no effect on the kinds found so far, unless that was done."""

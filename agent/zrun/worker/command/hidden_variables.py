@@ -38,7 +38,7 @@ def hide_rank_variables(
         when_imported("torch.distributed.rendezvous", Guard("lone-rank", rank.warn).wrap(hook_rendezvous))
 
 
-def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
+def _unhide_at_rendezvous(context: RankContext, rank_variables: dict[str, str], module: ModuleType) -> None:
     """Put the hidden variables back if the script calls `init_process_group`, and would fail without RANK.
 
     It then trains as the only rank. A process that it has forked is not that rank, and so does not get them.
@@ -46,7 +46,8 @@ def _unhide_at_rendezvous(host: RankContext, rank_variables: dict[str, str], mod
 
     def rendezvous(original: Callable[..., Any], url: Any, rank: Any, /, *args: Any, **kwargs: Any) -> Any:
         # -1 is torch's default: the script has passed no rank, so torch is about to read RANK.
-        if str(url).startswith("env://") and rank == -1 and not env.get("RANK") and not host.is_forked_child:
+        lacks_rank = str(url).startswith("env://") and rank == -1 and not env.get("RANK")
+        if lacks_rank and not context.is_forked_child:
             # A variable that is set by now, such as the script's own MASTER_PORT, keeps its value.
             env.set_or_unset(rank_variables | env.select(env.FROM_LAUNCHER))
         return original(url, rank, *args, **kwargs)

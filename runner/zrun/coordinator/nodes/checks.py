@@ -198,7 +198,7 @@ class NodeChecks:
             if periodic.check is None and now >= periodic.due:
                 ready_spares = self._connected(job, spares)
                 if len(ready_spares) > 1:  # a test needs a pair
-                    periodic.check = self._check(job, ready_spares)
+                    periodic.check = self._create_check(job, ready_spares)
                     periodic.attempt = job.state.attempt
 
             if periodic.check is not None and (verdict := periodic.check.poll()) is not None:
@@ -226,7 +226,7 @@ class NodeChecks:
             return None
         # After an incident, a node whose test is overdue may be set aside if the job can replace it. Under the rules
         # before Policy.V3, the check always waited for the full timeout.
-        return self._check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting_nodes)
+        return self._create_check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting_nodes)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""
@@ -236,7 +236,7 @@ class NodeChecks:
         # A node is `fresh` if it has reported since this coordinator started.
         return [node for node in nodes if node.fresh and node.order is not None]
 
-    def _check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
+    def _create_check(self, job: JobRecord, nodes: Sequence[Member], *, may_set_aside: bool = False) -> NodeCheck:
         attempt = job.state.latest_attempt
         # Test no more GPUs of a node than the job has ranks there, if that number is known.
         if attempt:

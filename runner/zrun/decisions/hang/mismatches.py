@@ -76,12 +76,12 @@ def prove_mismatch(standings: Standings) -> WaitCause | None:
             if mismatch is None:
                 continue
 
-            # The difference proves a hang only if a rank waits for the result. That is so if one is known to be
-            # blocked, or if none has gone on to finish a collective in another group.
-            parties = [members[rank] for rank in mismatch.culprits]
-            if any(position.is_caller_blocked for position in parties) or all(
-                position.is_inside_collective for position in parties
-            ):
+            # The difference proves a hang only if a rank waits for the result.
+            mismatched = [members[rank] for rank in mismatch.culprits]
+            if any(position.is_caller_blocked for position in mismatched):
+                return mismatch
+            # They also count as waiting if all are still inside: none has finished a collective in another group since.
+            if all(position.is_inside_collective for position in mismatched):
                 return mismatch
     return None
 

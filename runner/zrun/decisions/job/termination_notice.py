@@ -65,6 +65,10 @@ def _has_no_node_to_restart_on(job: Job) -> bool:
     A scheduler's signal to all processes looks like one node's departure if it reaches an agent first, and so starts a
     restart.
     """
-    if job.stage is not Stage.RENEWING or job.shared or job.policy < Policy.V7:
+    if job.stage is not Stage.RENEWING:  # in that stage, the ranks save and stop for a restart
+        return False
+    if job.shared:  # a cluster that serves several jobs may offer other nodes
+        return False
+    if job.policy < Policy.V7:  # an older journal must replay with the restart that it had
         return False
     return all(node.leaving_in_s is not None or node.gone for node in job.nodes.values())

@@ -52,7 +52,11 @@ class SlowSaveDetector:
         # Withdraw only well below the threshold, so that a share near it does not make the finding come and go.
         if account.share(Part.SAVE) < MIN_SHARE / 2:
             return [_WITHDRAWN]
-        if self._origin is None or since_last.share(Part.SAVE) < MIN_SHARE or account.total_s < MIN_TOTAL_S:
+        if self._origin is None:
+            return []  # the job has not saved yet
+        if since_last.share(Part.SAVE) < MIN_SHARE:
+            return []  # there was no notable save since the last reading, so no cycle has just ended
+        if account.total_s < MIN_TOTAL_S:
             return []
 
         cycles = account.since(self._origin)

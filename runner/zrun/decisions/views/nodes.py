@@ -135,9 +135,9 @@ def node_state(member: Member | None, report: LiveNode | None) -> str:
 
 def rank_view(
     row: RankRow,
-    heard_s: float,
+    report_age_s: float,
     own_phase: str,
-    standings: Sequence[GroupPosition],
+    collective_positions: Sequence[GroupPosition],
     hung: Collection[int],
     limit_s: float = math.inf,
     *,
@@ -145,16 +145,16 @@ def rank_view(
 ) -> RankStatus:
     """Describe one rank, which is stalled after `limit_s` without progress.
 
-    `heard_s`, `own_phase` and `standings` come from its `LiveNode`, and `hung` has the ranks that are taken for hung.
-    If the job is `over`, the rank is not alive, whatever its last row says.
+    `own_phase` is the script's name for the rank's phase, or "". `hung` has the ranks that are taken for hung. If the
+    job is `over`, the rank is not alive, whatever its last row says.
     """
     ended = over or not row.flags & RowFlag.ALIVE
     has_collectives = RowFlag.RECORDER in row.flags and row.collectives_entered > 0
-    # A new collective counts as progress too. The row's ages date from its report, which is itself `heard_s` old.
-    quiet_s = heard_s + (min(row.progress_age_s, row.coll_age_s) if has_collectives else row.progress_age_s)
+    # A new collective counts as progress too. The row's ages date from its report, so the report's own age is added.
+    quiet_s = report_age_s + (min(row.progress_age_s, row.coll_age_s) if has_collectives else row.progress_age_s)
     waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
 
-    collective = name_collective(row.coll_op, row.collectives_entered, standings)
+    collective = name_collective(row.coll_op, row.collectives_entered, collective_positions)
     if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
         # Show no sequence number. The host's is ahead of the one at which a stalled GPU is stuck, and a send has none.
         collective = row.coll_op
@@ -165,7 +165,7 @@ def rank_view(
         "phase": own_phase or row.phase.label,
         "step": row.step,
         "batch": str(row.batch) if row.batch is not None else None,
-        "age_s": round_finite(row.progress_age_s + (0.0 if ended else heard_s)),
+        "age_s": round_finite(row.progress_age_s + (0.0 if ended else report_age_s)),
         "state": _rank_state(row, ended=ended),
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
         "hung": row.rank in hung and not ended,

@@ -64,7 +64,9 @@ class SupervisorWatch:
             self._started = [process for process in self._started if process.poll() is None]
             has_given_up = bool(read_supervisor(self._folder)["failed"])
             # Do nothing if the supervisor has ended on purpose, or if a replacement is starting or holds the lock.
-            if not (has_given_up or self._started or is_supervised(self._folder)) and self._is_listed():
+            if has_given_up or self._started or is_supervised(self._folder):
+                continue
+            if self._is_listed():  # a later supervisor may have replaced this process with another child
                 self._replace()
 
     def _is_listed(self) -> bool:

@@ -43,7 +43,8 @@ def import_(
     for pair in pairs:
         component, _, key = pair.partition("=")
         mapping[component] = key
-    if len(mapping) < len(pairs) or not all(mapping.values()):
+    has_repeated_component = len(mapping) < len(pairs)
+    if has_repeated_component or not all(mapping.values()):
         raise UsageError("--map takes COMPONENT=KEY, once for each component", "for example: --map model=ema")
 
     target = Path(to or f"{Path(source).resolve().stem}-imported")

@@ -88,16 +88,20 @@ def choose_spares(
     return tuple(sorted(available, key=lambda name: (name not in before, name))[: spec.placement.spares])
 
 
-def _assign_node_ranks(good: list[str], most: int, prefer: Sequence[str], spares: Sequence[str]) -> tuple[str, ...]:
-    """Order up to `most` of the `good` nodes. Those in `prefer` keep their order, and new nodes fill their gaps.
+def _assign_node_ranks(
+    usable_nodes: list[str], max_nodes: int, prefer: Sequence[str], spares: Sequence[str]
+) -> tuple[str, ...]:
+    """Order up to `max_nodes` of the usable nodes. Those in `prefer` keep their order, and new nodes fill their gaps.
 
-    If the previous attempt ran on (a, b, c), and the good nodes are a, c and d, the result is (a, d, c).
+    If the previous attempt ran on (a, b, c), and a, c and d are usable, the result is (a, d, c).
     """
-    usable = set(good)
-    kept_nodes = set([name for name in prefer if name in usable][:most])
-    new_nodes = sorted((name for name in good if name not in kept_nodes), key=lambda name: (name not in spares, name))
+    usable = set(usable_nodes)
+    kept_nodes = set([name for name in prefer if name in usable][:max_nodes])
+    new_nodes = sorted(
+        (name for name in usable_nodes if name not in kept_nodes), key=lambda name: (name not in spares, name)
+    )
 
-    vacancies = most - len(kept_nodes)
+    vacancies = max_nodes - len(kept_nodes)
     chosen: list[str] = []
     for name in prefer:
         if name in kept_nodes:

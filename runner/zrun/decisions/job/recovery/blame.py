@@ -182,8 +182,10 @@ def _blame_bug_in_first_step(job: Job, occurrences: list[Occurrence]) -> Blame |
     failure = latest.failure
     ranks = {other.rank for occurrence in occurrences for other in occurrence.matching_failures}
     is_on_all_ranks = len(ranks) == latest.attempt.world_size
-    if not is_on_all_ranks or not is_in_first_step(job, failure):
-        return None
+    if not is_on_all_ranks:
+        return None  # the code may have worked on another rank's batch
+    if not is_in_first_step(job, failure):
+        return None  # the code has worked in an earlier step
     # An unreadable sample or an outage explains the failure without a bug.
     if failure.sample is not None or failure.outage:
         return None
