@@ -44,6 +44,7 @@ def protect_snapshot(
     if is_requeue_due and not job.idle:
         _stop_for_requeue(job)
 
+    # A hold matters when the first node is lost while this one survives, which takes several nodes.
     if has_other_slurm_nodes and should_delay_requeue(state):
         job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
     else:

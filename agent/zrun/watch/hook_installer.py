@@ -28,7 +28,7 @@ _RESTORED_MODULES: Final = {
     "accelerate.accelerator": "accelerate",
     "deepspeed.runtime.engine": "deepspeed",
 }
-"""The modules whose state zrun restores, each with its library in SUPPORTED."""
+"""The modules whose state zrun restores, each with the library whose version is checked when it is imported."""
 _installed: list[patches.Patches] = []
 
 
@@ -70,7 +70,7 @@ def _configure(rank: RankContext) -> None:
 
 def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:
     for feature in features:
-        if not feature.installer:
+        if not feature.installer:  # the script asks for such a feature itself, by using Session for example
             continue
         for name in feature.modules:
             _when_loaded(name, partial(_install_and_remember, rank, feature))
@@ -93,8 +93,7 @@ def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleTyp
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
     """Install all of a feature, or else nothing of it.
 
-    `rank.is_forked_child` marks the context that a fork has inherited, which gets nothing. A worker that zrun watches has a new
-    context of its own.
+    Nothing is installed for a context that a fork has inherited. A worker that zrun watches has a context of its own.
     """
     if not feature.installer or rank.is_forked_child:
         return None

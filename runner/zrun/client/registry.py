@@ -89,7 +89,8 @@ def _append(path: Path, line: bytes) -> bool:
         try:
             locks.lock(handle, fcntl.LOCK_EX, path)  # O_APPEND alone is not atomic on NFS
         except locks.NoLocksError:
-            file.write(line)  # never compacted here: that could drop another launch's line
+            # This file system has no locks. Skip the compaction, which could then drop another launch's line.
+            file.write(line)
             return True
         if not path.exists() or path.stat().st_ino != os.fstat(handle).st_ino:
             return False

@@ -89,6 +89,7 @@ def submit(
 
     if on == "slurm":
         job = json.loads(job)["job"]
+    # A run that waits in Slurm's queue has not reached the coordinator yet. Any other can be looked up there.
     if coordinator and not slurm_record.read(RunFolder(runs / job)):
         return Job.find(job, coordinator=coordinator)
     # Open the run by its folder. A search by id would fail if the user's registry of runs could not be written.
@@ -100,6 +101,7 @@ def _write_job_file(fields: Mapping[str, Any], runs: Path) -> Path:
     """Write the fields as JSON, which is also YAML. Paths that refer to the file's folder are made absolute."""
 
     def absolute(place: Any) -> Any:
+        # Leave `~/data`, `$SCRATCH/data`, `s3://bucket` and the keywords of `checkpoint.resume` as they are.
         relative = isinstance(place, os.PathLike) or (isinstance(place, str) and not re.match(r"[~$]|\w+://", place))
         return str(Path(place).absolute()) if relative and place not in ("auto", "never") else place
 

@@ -1,8 +1,7 @@
 """Finds the nodes that have stopped reporting, and tells their jobs. Each sweep (timers.py) calls this.
 
-A node's silence is measured on the *silence clock*, which leaves out this process's own stalls. On that clock, a node's
-entry says when it last reported (`reported_at`), when its connection ended (`disconnected_at`), and when its shim last renewed the
-lease for a stalled agent (`lease_renewed_at`). A node that stops reporting passes these marks:
+A node's silence is measured on the *silence clock*, which leaves out this process's own stalls. The times in a
+NodeEntry are on that clock too. A node that stops reporting passes these marks:
 
     disconnected, or silent for half a lease   it is *quiet*, and each sweep examines it
     disconnected for RETURN_S                  its jobs get NodeGone
@@ -98,9 +97,9 @@ class QuietNodes:
             self._tell_if_lease_expired(job, node_entry, silence_now)
 
     def _tell_if_disconnected(self, job: JobRecord, node_entry: NodeEntry, silence_now: float) -> None:
-        closed_for_s = silence_now - node_entry.disconnected_at if node_entry.disconnected_at is not None else 0.0
+        disconnected_for_s = silence_now - node_entry.disconnected_at if node_entry.disconnected_at is not None else 0.0
         # NodeGone takes the node out of `event_summary.heard`, so that it is emitted once.
-        if closed_for_s >= RETURN_S and node_entry.node in job.event_summary.heard:
+        if disconnected_for_s >= RETURN_S and node_entry.node in job.event_summary.heard:
             self.cluster.record_progress(job)
             self.cluster.emit(
                 job.id,
@@ -127,9 +126,9 @@ class QuietNodes:
         a whole lease ago    TOGETHER: all have lost the coordinator, and may still be training
         in between           UNCLEAR: a later sweep asks again
         """
-        current = job.state.latest_attempt
-        assigned = current.nodes if current is not None else ()
-        if node_entry.node not in assigned or len(assigned) == 1:
+        attempt = job.state.latest_attempt
+        assigned = attempt.nodes if attempt is not None else ()
+        if node_entry.node not in assigned or len(assigned) == 1:  # it has no peers to compare it with
             return Silence.LOST
 
         peers = [
@@ -143,10 +142,9 @@ class QuietNodes:
         ]
         lease_s = job.spec.restart.lease_s
         meaning = classify_silence(contact_ages_s, lease_s)
-        stalled_peer = any(
-            silence_now - peer.lease_renewed_at < lease_s for peer in peers
-        )  # reachable, so it will report again
-        return Silence.UNCLEAR if meaning is Silence.TOGETHER and stalled_peer else meaning
+        # A peer whose shim renews the lease for its stalled agent can reach the coordinator, and will report again.
+        has_stalled_peer = any(silence_now - peer.lease_renewed_at < lease_s for peer in peers)
+        return Silence.UNCLEAR if meaning is Silence.TOGETHER and has_stalled_peer else meaning
 
     def expire(self, node_entry: NodeEntry, silence_now: float) -> None:
         """Close a connection that has long been idle, and forget a node that has long been gone."""

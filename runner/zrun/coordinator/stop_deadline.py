@@ -55,7 +55,8 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
     watch.judged_deadline = deadline
 
     now = cluster.clock.now()
-    # The newest checkpoint tells how long a save takes. Writing a snapshot out needs no copy, which was `blocked_s`.
+    # The newest checkpoint tells how long a save takes. Of that, `blocked_s` went into the copy to host memory. A
+    # snapshot is there already, so writing it takes only the rest.
     checkpoint = state.newest_checkpoint
     times = SaveTimes(
         step_s=_step_s(state.latest_attempt, rows, now),

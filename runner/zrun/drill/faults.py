@@ -186,5 +186,5 @@ def overrides(faults: Sequence[ScheduledFault], patience_s: float | None = None,
         steps_before_fault = min(fault.step for fault in faults) - start
         settings.append(f"checkpoint.memory_every={max(1, steps_before_fault * 2 // 3)} steps")
     if patience_s is None and {"hang", "spin"} & {*names}:
-        settings.append("watchdog.patience=30s")  # either could otherwise last for 10 minutes or longer
+        settings.append("watchdog.patience=30s")  # zrun could otherwise wait 10 minutes or longer for the rank
     return settings

@@ -9,7 +9,7 @@ from zrun.decisions.final_save import SaveTimes
 from zrun.decisions.views.schema import JobStatus
 
 Request = tuple[str, dict[str, Any]]
-"""The command and its body."""
+"""The action and the request's body, such as `("stop", {"signal": "INT"})`."""
 
 
 def to_numbers(names: Iterable[str]) -> frozenset[int]:

@@ -11,7 +11,7 @@ from zrun.core.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class Strategy:
-    """Which state a strategy shards between steps. `shards_within_groups` means that it shards within subgroups of the world."""
+    """Which state a strategy shards between steps."""
 
     name: str
     shards_optimizer: bool
@@ -112,5 +112,6 @@ def list_choices(layout: Layout) -> list[Choice]:
             # The secondary copy is meant to avoid traffic between nodes, so its group must fit into one node.
             choices += [Choice(strategy, layout.world_size, size) for size in groups if size <= layout.per_node]
         else:
+            # Only ddp leaves the optimizer whole. The others shard across all ranks.
             choices.append(Choice(strategy, layout.world_size if strategy.shards_optimizer else 1))
     return choices

@@ -48,7 +48,7 @@ def apply_template(pod: dict[str, Any], path: Path) -> dict[str, Any]:
 
 def _read(path: Path) -> dict[str, Any]:
     reader = YAML(typ="safe", pure=True)
-    reader.version = (1, 1)  # as kubectl: 0440 is octal
+    reader.version = (1, 1)  # kubectl reads YAML 1.1, in which a file mode such as 0440 is octal
     try:
         template = reader.load(path.read_text())
     except (OSError, ValueError, YAMLError) as error:

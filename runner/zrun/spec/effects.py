@@ -52,7 +52,7 @@ def _set_fields(block: Block, struct: Any, prefix: str) -> Iterator[str]:
     `block` is the section's schema, and `struct` has its values.
     """
     for field in block.fields:
-        value = field.read_from_struct(struct)  # reads the field's value
+        value = field.read_from_struct(struct)
         if isinstance(field.kind, Block):
             yield from _set_fields(field.kind, value, f"{prefix}{field.name}.")
         elif value != block.default(field):

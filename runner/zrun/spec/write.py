@@ -23,7 +23,7 @@ def to_yaml(spec: JobSpec) -> str:
 def dump_yaml(value: Any) -> str:
     """Serialize plain data as YAML, with multi-line strings as block scalars."""
     yaml = YAML(pure=True)
-    yaml.width = 1 << 20
+    yaml.width = 1 << 20  # never fold a long line
     yaml.indent(mapping=2, sequence=4, offset=2)
     stream = io.StringIO()
     yaml.dump(map_leaves(value, str, _styled, keys=True), stream)

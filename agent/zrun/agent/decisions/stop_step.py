@@ -41,7 +41,7 @@ def drive_single_node(state: NodeState, kind: StopKind, within_s: float, why: st
     `record.stop_proposal` holds the current proposal. With ranks in steps 41 and 42, successive calls do this:
 
     1. `propose` picks step 43, one after the furthest rank, and `write_request` puts it in the control blocks.
-    2. Each rank that sees it in time acknowledges its sequence number as `acknowledged_request_number`, and waits at step 43.
+    2. Each rank that sees it in time acknowledges its sequence number, and waits at step 43.
     3. Once all have acknowledged it, `advance_proposal` confirms it, and the ranks act on it. If a rank has instead
        passed step 43 unawares, a later step is proposed under the next number, and the waiting ranks go on.
     """
@@ -54,18 +54,18 @@ def drive_single_node(state: NodeState, kind: StopKind, within_s: float, why: st
     if not positions:
         return
 
-    before = record.stop_proposal
-    if before is None or before.kind != kind:
+    previous = record.stop_proposal
+    if previous is None or previous.kind != kind:  # a new request, such as a stop after a save
         record.stop_proposal = propose(positions, kind, record.next_sequence())
     else:
-        record.stop_proposal = advance_proposal(before, positions)
-    if record.stop_proposal != before:
+        record.stop_proposal = advance_proposal(previous, positions)
+    if record.stop_proposal != previous:
         record.sequence = record.stop_proposal.sequence
         write_request(state, record.stop_proposal, within_s, why)
 
 
 def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) -> None:
-    """Write any new proposal to the control blocks and reply to it if no reply was sent yet.
+    """With several nodes, pass the coordinator's proposal to the ranks, and answer it.
 
     The ranks that have exited or have already stopped take no part.
     """
@@ -79,7 +79,7 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
     if proposal is None or not workers:
         return
 
-    # `record.common_step_answer` is the node's latest answer, which goes out with its reports. `sequence` numbers the proposals.
+    # The node answers each proposal once. Its latest answer goes out with every report.
     answered = record.common_step_answer is not None and record.common_step_answer.sequence >= proposal.sequence
     # The coordinator opens without a step, to learn the earliest one of each node.
     if not proposal.step:
@@ -97,7 +97,8 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
 def _pass_to_ranks(state: NodeState, proposal: CommonStep, kind: StopKind, within_s: float, why: str) -> None:
     """Write the proposal to the control blocks when it is new, and again when the coordinator confirms it.
 
-    `record.stop_proposal` is what the blocks hold, and `record.applied_proposal_sequence` is the number of the proposal that it came from.
+    `record.stop_proposal` is what the blocks hold. The node numbers its requests to the ranks itself, so it keeps the
+    coordinator's number apart, in `record.applied_proposal_sequence`.
     """
     record = state.record
     written = record.stop_proposal

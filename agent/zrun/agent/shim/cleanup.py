@@ -84,6 +84,7 @@ class Leftovers:
             path = self._shm / note.name
             key = _key(path)
             is_segment = path.parent == self._shm
+            # Another inode means that the rank's file is gone, and that somebody has reused its name.
             if key is not None and key.inode == note.inode and (is_segment or SOCKET_DIRS.fullmatch(path.name)):
                 self._claimed[key] = SEGMENT if is_segment else FOLDER
 
@@ -128,6 +129,7 @@ class Leftovers:
         for key, kind in claimed.items():
             if key.file_id not in in_use:
                 _remove(Path(key.path), kind, removed, unremovable)
+        # What is still in use stays claimed, so that a later sweep can remove it.
         self._claimed = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
         removed += self._sweep_system_v()
         return removed, unremovable
@@ -142,6 +144,7 @@ class Leftovers:
         return key if closely or is_power_of_two else None
 
     def _claim_by_name(self, path: Path) -> None:
+        """Claim a path such as /dev/shm/torch_4711_..., if process 4711 belonged to the job when it was created."""
         named = NAMED_BY_PID.match(path.name)
         key = _key(path) if named else None
         if named and key is not None and self._made_by(int(named[1]), kernel_tables.creation_time(path)):

@@ -12,7 +12,7 @@ import math
 from typing import Final
 
 MAX_PAUSE_S: Final = 35.0
-"""An agent that is unresponsive for this long counts as dead. It leaves a margin after a pause of 30 s."""
+"""A silent agent counts as dead after this long, or after a lease if that is longer. So it survives a 30 s pause."""
 STALLED: Final = 0.15
 """The agent counts as stalled after this fraction of a lease without a message."""
 RENEW: Final = 0.2

@@ -7,7 +7,8 @@ job's record of the script's saves and files.
 The *nest* is the *step loop*, which takes the training steps, together with the loops around it. A statement's *name*
 is a digest of its content, so it stays the same if the user edits another part of the file.
 
-A RefusalError says that the loop cannot be resumed. With `lasting=False`, only the existing states are unusable.
+A RefusalError says that the loop cannot be resumed. With `lasting=False`, only the existing states are unusable, as
+after a change of the script's arguments, and the loop may be captured anew.
 """
 
 import ast
@@ -38,7 +39,7 @@ class LoopPlan:
     """Where a captured loop is, and what it was started with. The fields are stored in the ledger."""
 
     training: str
-    """The id that the plan's states bear."""
+    """The id of this training. Each state has it too, which ties the state to its plan."""
     python: str
     ranks: int
     arguments: str
@@ -137,11 +138,11 @@ def _attempt_with_void_refusal(entries: Sequence[Entry]) -> int | None:
     2. Later attempts cannot get the script to load that checkpoint, and zrun stops trying (OPTION_GIVEN_UP).
     3. zrun's state is now the best that is left, so the refusal of attempt 2 is void.
     """
-    giving_up = [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]
-    if not giving_up:
+    failed_attempts = [entry["attempt"] for entry in entries if entry["event"] == OPTION_GIVEN_UP]
+    if not failed_attempts:
         return None
-    giving_way: list[int] = [entry["attempt"] for entry in entries if entry["event"] == STATE_GAVE_WAY]
-    earlier = [attempt for attempt in giving_way if attempt < giving_up[-1]]
+    refusing_attempts: list[int] = [entry["attempt"] for entry in entries if entry["event"] == STATE_GAVE_WAY]
+    earlier = [attempt for attempt in refusing_attempts if attempt < failed_attempts[-1]]
     return earlier[-1] if earlier else None
 
 

@@ -71,7 +71,7 @@ def _reaches(level: list[Any], wanted: Mapping[int, int]) -> bool:
             return True
 
         if kinds <= _BUILT_IN:
-            level = gc.get_referents(*level)
+            level = gc.get_referents(*level)  # the contents of all these containers, in one native call
         else:
             level = [part for holder in level for part in _parts_of(holder)]
 
@@ -102,9 +102,11 @@ def _parts_of(value: Any) -> Sequence[Any]:
 
     package = str(kind.__module__).partition(".")[0]
     if package == "numpy" and kind.__name__ == "ndarray":
+        # An array of numbers holds no objects, but may be a view of another array, its `base`.
         return value.ravel().tolist() if value.dtype.hasobject else [value.base]
     if package == "pandas":
         columns = [column for _, column in value.items()] if kind.__name__ == "DataFrame" else [value]
         return [cell for column in columns if getattr(column, "dtype", None) == "object" for cell in column.tolist()]
+    # Images and immutable values such as paths have no parts. Those of any other object are its attributes.
     is_object = package != "PIL" and atoms.encode(value) is atoms.MISSING
     return list(attributes_of(value).values()) if is_object else ()

@@ -84,9 +84,9 @@ class GraphSurvey(Walker):
         Raises RefusalError for a value that cannot be saved. zrun then stops saving the loop.
         """
         history = self._history
-        # A variable is *late* if the training loops assign it, or its scope has appeared since the baseline. A
-        # restart's set-up may not make those. They are walked last, so that a value with several paths gets one that
-        # the set-up has too.
+        # A variable is *late* if its scope has appeared since the baseline, or if the training loops assign it. A
+        # restart's set-up may not make those, so they are walked last. After `meter = meters[0]` in the loop, that
+        # object thus gets the path `main.meters[0]`, which the set-up has too.
         early: list[tuple[str, Any]] = []
         late: list[tuple[str, Any]] = []
         for scope in scopes:
@@ -128,15 +128,15 @@ class GraphSurvey(Walker):
             if not self.graph.nodes[index]:
                 self._add(entry, index)
         if not self.is_complete:
-            # `partly_examined_values` has the paths at which the Walker has reached its limits.
+            # Name the last path at which the Walker has reached its limits.
             raise refuse_value(next(reversed(self.partly_examined_values)), "is one of too many objects to save")
 
     def _follow_classes(self) -> None:
         """Add a scope for each of the script's classes that the walk has met, since class attributes can change too."""
-        done = 0
-        while done < len(self._linker.classes):  # their attributes may lead to further ones
-            kind = list(self._linker.classes)[done]
-            done += 1
+        followed_count = 0
+        while followed_count < len(self._linker.classes):  # their attributes may lead to further ones
+            kind = list(self._linker.classes)[followed_count]
+            followed_count += 1
             scope = frames.scope_of_class(kind)
             if scope.variables and scope.name not in self.graph.scopes:
                 self.graph.classes[scope.name] = atoms.name_of(kind)

@@ -106,6 +106,7 @@ def _find_reason_for_base(source: str, trained_outside_adapters: list[str]) -> s
 
 
 def _is_resized(config: Any, source: str) -> bool:
+    """Whether the vocabulary's size differs from that in `source`, as after `resize_token_embeddings`."""
     try:
         original = type(config).from_pretrained(source, local_files_only=True)
         return bool(original.get_text_config().vocab_size != config.get_text_config().vocab_size)
@@ -114,6 +115,7 @@ def _is_resized(config: Any, source: str) -> bool:
 
 
 def _folder_of(name: str, adapter_count: int) -> PurePath:
+    """Return an adapter's folder in the export: the top for the default or only adapter, and otherwise its name."""
     if name == _DEFAULT_ADAPTER or adapter_count == 1:
         return PurePath()
     if "/" in name or name in {"", "..", _BASE_FOLDER}:

@@ -47,9 +47,7 @@ class StepFolders:
         if settings.resume == "never":
             return Selection(None)
 
-        candidates = reads.read_or_fail_attempt(
-            self.root, lambda: list_steps(self.root, _FOLDER_NAME)
-        )  # retries a failed read
+        candidates = reads.read_or_fail_attempt(self.root, lambda: list_steps(self.root, _FOLDER_NAME))
         job = env.get(env.JOB)
         source = CheckpointList(candidates, self.root, _START_OVER_HINT)
         # Under zrun, only this job's checkpoints count. Without zrun there is no job, so any in the folder will do.
@@ -80,10 +78,10 @@ class StepFolders:
         return folder
 
     def prune(self) -> None:
-        """Delete this job's checksummed checkpoints, except for the newest `keep` and those with added files."""
+        """Delete this job's sealed checkpoints, except for the newest `keep` and those with added files."""
         if not self.is_writer():
             return
-        job = env.get(env.JOB) or "local"
+        job = env.get(env.JOB) or "local"  # the id in seals that were written without zrun
         own_checkpoints = [
             checkpoint for checkpoint in list_steps(self.root, _FOLDER_NAME) if _job_of(checkpoint.path) == job
         ]

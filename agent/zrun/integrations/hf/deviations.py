@@ -44,6 +44,7 @@ class DeviationCheck:
         """
         self._has_begun = True
         state = self._trainer.state
+        # `plan` has the steps that zrun expects of this training.
         if not plan.steps_per_epoch or state.max_steps > plan.max_steps:
             obstacle = describe_deviation(self._trainer, "plans its steps in another way")
         elif restores_state and state.global_step != expected_step:

@@ -52,10 +52,11 @@ def _phase_for_override(patches: Patches, observers: Observers, trainer: Any, /,
     An override may gather the weights before it calls Trainer's hooked method, and that time belongs to the save. So
     this trainer's method is hooked for the duration of one `_maybe_log_save_evaluate`.
     """
-    # With `save_strategy="best"`, Trainer decides to save only after the evaluation.
+    # An evaluation counts too: with `save_strategy="best"`, Trainer decides to save only after it.
     may_save = trainer.control.should_save or trainer.control.should_evaluate
     if not may_save or type(trainer)._save_checkpoint is patches.module.Trainer._save_checkpoint:  # noqa: SLF001
         return
+
     on_trainer = Patches(patches.feature)
     in_save = partial(observers.in_phase, Phase.SAVE, "")
     on_trainer.observe("Trainer._save_checkpoint", in_save, observers.guard, on=trainer)

@@ -21,7 +21,7 @@ _SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    if not env.get(env.RUN_DIR):
+    if not env.get(env.RUN_DIR):  # there is no place to record the ids
         return
     guard = Guard(patches.feature.name, rank.warn)
     run_ids = RunIds("wandb", rank.rank)
@@ -45,7 +45,7 @@ def install(patches: Patches, rank: RankContext) -> None:
             run = original(*args, **kwargs)
 
         with guard:
-            if key and not run.disabled:
+            if key and not run.disabled:  # with mode="disabled", the run is only a dummy
                 run_ids.record(key, run.id, previous_id)
         return run
 

@@ -39,7 +39,8 @@ class MarkerVerdicts:
             saved = record.get("tensors")  # this key holds any ordinary value, even a flag
             live = attributes_of(owner).get(key, inspect.getattr_static(type(owner), key, None))
             may_be_marker = "tensors" in record and (type(saved) in SCALARS or isinstance(saved, set))
-            # Only a flag or set can be a marker. It is judged if no load hook sets it and the restore would change it.
+            # Only a scalar or a set can be a marker. Even so, there is nothing to decide if the script's own load hook
+            # sets the attribute, or if it has the saved value already.
             is_candidate = may_be_marker and key not in self._finder.load_hook_names and not are_equal(live, saved)
             self._verdicts[path] = self._judge_source(owner, key, is_saved) if is_candidate else Verdict.STATE
         return self._verdicts[path]

@@ -44,6 +44,7 @@ class BucketOrder:
         def arrived(_: torch.Tensor) -> None:
             # Under no_sync() nothing is reduced, and DDP does not count these arrivals either.
             if self._ddp.require_backward_grad_sync:
+                # `pop` moves the name to the end if it arrives again.
                 self._arrivals[name] = self._arrivals.pop(name, 0) + 1
 
         return arrived
@@ -90,7 +91,8 @@ class BucketOrder:
         counts = saved["counts"] if static else dict.fromkeys(saved, 1)
         order = saved["order"] if static else saved
         params = parameters(self._ddp)
-        # A static graph may have unused parameters. Otherwise, every parameter must be in the saved order.
+        # Every saved parameter must still exist. And every live one must have been saved, except in a static graph,
+        # which may have unused parameters.
         if counts.keys() - params.keys() or (not static and params.keys() - counts.keys()):
             return f"the trainable parameters changed since the checkpoint: {INEXACT}"
 

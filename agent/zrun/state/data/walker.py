@@ -133,7 +133,7 @@ class Walker:
 
         items = self.items(entry)
         members = self.members(entry)
-        if items is None and members is None:
+        if items is None and members is None:  # it is followed neither as a container nor as an object
             return []
         self.paths[id(entry.value)] = entry.path
         self._alive.append(entry.value)
@@ -287,7 +287,7 @@ def _can_examine(value: Any) -> bool:
 
 
 def _label(key: Any, position: int) -> str:
-    """Name an item in a way that is the same in every process."""
+    """Name an item alike in every process: by its key, or as `#3` if the key's text may contain an address."""
     parts = key if type(key) is tuple else (key,)
     is_stable = all(type(part) in SCALARS or isinstance(part, (Enum, str)) for part in parts)
     return str(key) if is_stable else f"#{position}"

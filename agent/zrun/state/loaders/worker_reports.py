@@ -32,7 +32,7 @@ class Report(NamedTuple):
     number: Any
     """torch's number of the batch in its pass. It is no int in the answer to the start of a new pass."""
     initial: States | None
-    """The states before this batch, in the first report and in the first after a Restore."""
+    """The generators' states before this batch, in the first report and in the first after a Restore."""
     changed: States
     """The new states of the generators that have changed since the previous report."""
     problem: str
@@ -40,7 +40,7 @@ class Report(NamedTuple):
     busy_s: float
     """How long the answer took."""
     stream_state: TakenState | None
-    """The state before this batch, if the rank has asked for it."""
+    """The stream's state_dict() before this batch, if the rank has asked for it."""
     changed_counters: list[str]
     """The attributes of the dataset that have changed in this worker."""
 
@@ -125,15 +125,23 @@ class _Queue:
 class _ReportingWorker:
     """Sees each request before torch's loop does, and each answer after it.
 
-    A Restore becomes a list of steps, which `get` works off before it takes the next request from the rank. A step
-    that loads a batch is given to torch's loop as a request of its own, and `put` drops the answer.
+    A Restore becomes these tasks, which `get` works off before it takes the next request from the rank:
 
-    An error ends the reports, and never the worker.
+    1. `_probe` loads one batch, if that is needed to make the dataset create a generator.
+    2. `_set_generators` sets the saved states.
+    3. One task for each pending batch loads that batch again.
+
+    Only torch's loop can load a batch. So such a task returns a request without a number, `get` hands that to the loop,
+    and `put` drops the answer. The other tasks return None.
+
+    After an error in zrun's code, the worker goes on loading batches. Its reports then name the problem, and have no
+    new states.
     """
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
         self._state = LoaderWorkerState(setup.collate_fn, setup.init_fn, setup.seeking)
+        """Reads and sets this worker's generators. Its `data` follows the worker's copy of the dataset."""
         self._restore_steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
         self._dropped_error: ExceptionWrapper | None = None
         """The first error among the answers that `put` has dropped."""
@@ -180,7 +188,7 @@ class _ReportingWorker:
         """Send an answer of torch's loop to the rank, with a report."""
         number, batch = answer
         raised = isinstance(batch, ExceptionWrapper)
-        # A request without a number is one of a Restore's steps.
+        # A request without a number is one of a Restore's tasks.
         if number is None:
             if raised and self._dropped_error is None:
                 self._dropped_error = batch

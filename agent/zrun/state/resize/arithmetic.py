@@ -21,7 +21,7 @@ from typing import Final
 
 _LEAST_ROUNDING: Final = 0.01
 _MOST_ROUNDING: Final = 0.1
-"""The shares of the samples by which a limit that was scaled to a new size may be off."""
+"""The bounds of the tolerance in `limit_follows_size`, as shares of all samples up to the limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,8 @@ def carry_over(saved: SamplePosition, batching: Batching, limit: int | None) -> 
         # The size is the same, but the data has changed, so the old order's rotation does not apply.
         position = replace(position, offset=0)
 
-    # A new last step that the user has chosen is meant as a real step. Otherwise the saved shift stays.
+    # If the user has raised `max_steps` from 300 to 500, the training must end at the real step 500, so the shift is
+    # dropped. With an unchanged limit, or none, the saved shift stays.
     if limit not in (None, saved.limit):
         return replace(position, shift=0)
     return position
@@ -163,6 +164,7 @@ def limit_follows_size(saved: SamplePosition, new: Batching, limit: int) -> bool
 
 def _find_planned_step(saved: SamplePosition, position: SamplePosition) -> int:
     """Return the step that a training which had always had the new size would have reached at `position`."""
+    # Ordinarily, the planned step follows from the epoch and the batch. If it did at the save, it does now.
     if position.step_in_data is not None and saved.step_in_data == saved.planned_step:
         return position.step_in_data
     # The step does not follow from the place in the data: that has no length, or the script has left an epoch early.

@@ -66,7 +66,7 @@ class ModelFiles:
     def __init__(self, paths: Iterable[str]) -> None:
         self.paths = list(paths)
         self._by_head: dict[tuple[object, ...], dict[str, list[_Candidate]]] = {}
-        """A cache of candidates: by a shard's (dtype, shape, offsets, local), and then by the checksum HEAD."""
+        """A cache of candidates: by a shard's (dtype, shape, offsets, local_shape), and then by the checksum HEAD."""
 
     def may_have(self, shard: FrozenShard) -> bool:
         """Whether a tensor in the files begins like the shard."""
@@ -95,14 +95,14 @@ class ModelFiles:
 
     def _candidates(self, shard: FrozenShard) -> list[_Candidate]:
         """Return the tensors that have the shard's HEAD. Many layers are sharded alike, and share one search."""
-        place = (shard.dtype, shard.shape, shard.offsets, shard.local_shape)
-        if place not in self._by_head:
+        shard_layout = (shard.dtype, shard.shape, shard.offsets, shard.local_shape)
+        if shard_layout not in self._by_head:
             by_head: dict[str, list[_Candidate]] = {}
             for head, candidate in self._read_heads(shard):
                 by_head.setdefault(head, []).append(candidate)
-            self._by_head[place] = by_head
+            self._by_head[shard_layout] = by_head
         head = shard.content_id.removeprefix(OMITTED).partition(":")[0]
-        return self._by_head[place].get(head, [])
+        return self._by_head[shard_layout].get(head, [])
 
     def _read_heads(self, shard: FrozenShard) -> Iterator[tuple[str, _Candidate]]:
         """For each tensor in the files that has the right shape, yield the HEAD that this shard of it would have."""
@@ -195,7 +195,7 @@ def _is_castable(entry: HeaderEntry, shard: FrozenShard) -> bool:
 
 
 def _read(file: BufferedReader, entry: HeaderEntry, first: int, count: int) -> torch.Tensor:
-    """Read consecutive elements. A mapping would kill the rank with SIGBUS if the file is truncated meanwhile."""
+    """Read consecutive elements. With mmap, a file that is truncated meanwhile would kill the rank with SIGBUS."""
     data = torch.empty(count, dtype=DTYPES[entry.dtype], device="cpu")
     file.seek(entry.start + first * data.element_size())
     if file.readinto(view_of(data)) != data.nbytes:

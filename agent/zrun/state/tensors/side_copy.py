@@ -4,7 +4,7 @@ Nothing locks the tensors meanwhile, so the copy is verified by content. The dev
 the script's next kernel, and the host computes those of the finished copies. This finds a write of any kind and timing,
 including one through `.data` or from a graph, and one that is undone before the copy ends.
 
-    training thread    start: queue the checksums | forward and backward | fence: wait for the copies | update
+    training thread    start: queue the checksums | forward and backward | order_after_copy | update
     another thread                                | run: queue the copies, wait for them, and verify them
 """
 
@@ -23,7 +23,7 @@ from zrun.watch.objects.devices import bind_thread, is_capturing, record_event
 from zrun.watch.objects.host_memory import split_at_pieces
 
 _POLL_S: Final = 0.002
-"""Waiting for an event would keep a core spinning."""
+"""Events are polled at this interval, because `synchronize()` would keep a core spinning."""
 _PROBE_WORDS: Final = 5000
 _COPIES_PER_CALL: Final = 32
 """Copies that one call queues. Each call takes the GIL from the training thread."""
@@ -69,8 +69,9 @@ class SideStream:
         if (copy := self._copy) is None or os.getpid() != self._pid:
             return
         stream = self._module.current_stream(self.device)
-        if not is_capturing(stream) and (done := copy.queued()) is not None:
-            stream.wait_event(done)
+        # A stream that is capturing a CUDA graph must not wait for an event from outside that graph.
+        if not is_capturing(stream) and (copies_event := copy.queued()) is not None:
+            stream.wait_event(copies_event)
 
     def mark(self) -> Any:
         """Return an event that takes the time at which the current stream's work so far has finished."""

@@ -1,6 +1,6 @@
 """Copies a rank's shards to host memory, so that training can continue while they are written.
 
-The buffers are reused, so only the first save pays for page faults. For a GPU, they are pinned once that pays.
+The buffers are reused, so only the first save pays for page faults. For a GPU, they are pinned at the third save.
 """
 
 import os
@@ -37,7 +37,8 @@ def cores_per_rank(world_size: int) -> int:
     """Return the number of usable cores per rank on this node, rounded down, possibly to 0."""
     local_ranks = int(env.of_rank("LOCAL_WORLD_SIZE") or world_size)
     cores = len(os.sched_getaffinity(0))
-    if (nodes := allowance.nodes_on_host()) > 1:  # Slurm may not have bound each task to its own CPUs
+    # Under srun, each task counts as a node. Slurm may not have bound the tasks on one host to CPUs of their own.
+    if (nodes := allowance.nodes_on_host()) > 1:
         cores = min(cores, int(env.get("SLURM_CPUS_ON_NODE") or cores) // nodes)
     return cores // max(1, local_ranks)
 
@@ -76,21 +77,21 @@ class StagingBuffers:
         """The amount of host memory allocated."""
 
     def copy(self, shards: Mapping[int, Shard]) -> dict[int, torch.Tensor]:
-        """Return contiguous CPU copies of the shards, under the same keys.
+        """Return contiguous CPU copies of the shards, under the same indices.
 
         Raises CheckpointError if a tensor cannot be saved or memory runs out.
         """
-        sources = {key: dense(shard.local) for key, shard in shards.items()}
+        sources = {index: dense(shard.local) for index, shard in shards.items()}
         try:
-            places = self._host_tensors(shards)
-            copy_pairs([(places[key], source) for key, source in sources.items()], self._threads)
+            targets = self._host_tensors(shards)
+            copy_pairs([(targets[index], source) for index, source in sources.items()], self._threads)
         except (MemoryError, OSError, OverflowError, RuntimeError) as error:
             self.release()
             wanted = sum(shard.bytes for shard in shards.values())
             raise CheckpointError(
                 f"cannot copy this rank's {wanted} bytes to host memory: {str(error).splitlines()[0]}"
             ) from error
-        return places
+        return targets
 
     def release(self) -> None:
         """Free the buffers."""
@@ -157,11 +158,11 @@ def _copy_on_host(pairs: list[Pair], threads: int) -> None:
 
     pieces = [piece for target, source in pairs for piece in _pieces(target, source)]
     pieces_by_thread: list[list[Pair]] = [[] for _ in range(threads)]
-    loads = [0] * threads
+    bytes_by_thread = [0] * threads
     for piece in pieces:
-        least_loaded = loads.index(min(loads))
+        least_loaded = bytes_by_thread.index(min(bytes_by_thread))
         pieces_by_thread[least_loaded].append(piece)
-        loads[least_loaded] += piece[0].nbytes
+        bytes_by_thread[least_loaded] += piece[0].nbytes
     with ThreadPoolExecutor(threads, "zrun-copy") as pool:
         for future in [pool.submit(_copy_all, thread_pieces) for thread_pieces in pieces_by_thread]:
             future.result()
@@ -170,8 +171,10 @@ def _copy_on_host(pairs: list[Pair], threads: int) -> None:
 def _pieces(target: torch.Tensor, source: torch.Tensor) -> Sequence[Pair]:
     if target.nbytes <= _PIECE_BYTES or not source.is_contiguous():
         return [(target, source)]
-    step = _PIECE_BYTES // target.element_size()
-    return list(zip(torch.split(target.view(-1), step), torch.split(source.view(-1), step), strict=True))
+    piece_elements = _PIECE_BYTES // target.element_size()
+    return list(
+        zip(torch.split(target.view(-1), piece_elements), torch.split(source.view(-1), piece_elements), strict=True)
+    )
 
 
 def _copy_all(pairs: list[Pair]) -> None:

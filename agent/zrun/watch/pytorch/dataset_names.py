@@ -10,6 +10,7 @@ from typing import Any, Final
 from torch.utils.data import DistributedSampler, RandomSampler, Subset, SubsetRandomSampler, WeightedRandomSampler
 
 _MAX_WRAPPERS: Final = 6
+"""How many nested samplers `shuffles` examines. A sampler that lies deeper counts as not shuffling."""
 _RANDOM_SAMPLERS: Final = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
@@ -64,7 +65,7 @@ def innermost_index(dataset: Any, index: int) -> int:
 def _length(dataset: Any) -> int:
     try:
         return len(dataset)
-    except Exception:  # with a sampler of its own, it needs no length
+    except Exception:  # a dataset needs no `__len__` if the script supplies the sampler
         return 0
 
 
@@ -81,6 +82,7 @@ def shuffles(sampler: Any) -> bool:
 
 
 def weak_reference(value: object) -> Any:
+    """Return a weak reference. A value that permits none counts as gone at once, so zrun never keeps it alive."""
     try:
         return weakref.ref(value)
     except TypeError:  # such as a list

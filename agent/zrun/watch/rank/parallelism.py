@@ -63,6 +63,7 @@ def _is_zero1(optimizers: Sequence[Any]) -> bool:
 
 def _inspect(parameters: Iterable[Any], optimizers: Sequence[Any], world: int, *, keeps_gathered: bool) -> Parallelism:
     unique = list({id(parameter): parameter for parameter in parameters}.values())
+    # A partial count would mislead, so everything is reported as unknown.
     if not unique or any(map(_hides_size, unique)):
         return Parallelism()
 
@@ -102,6 +103,7 @@ def _hides_size(parameter: Any) -> bool:
 
 def _keeps_gathered(models: Iterable[nn.Module]) -> bool:
     """Detect FSDP2 without resharding. This reads private state, and assumes resharding if that is missing."""
-    inner = (module for model in models for module in model.modules() if module is not model)  # a root never reshards
+    # The root module keeps its parameters gathered by default, so only the inner modules tell the strategy.
+    inner = (module for model in models for module in model.modules() if module is not model)
     groups = [group for module in inner for group in fsdp_groups(module)]
     return bool(groups) and all(getattr(group, "post_forward_mesh_info", True) is None for group in groups)

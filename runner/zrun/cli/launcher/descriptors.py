@@ -19,6 +19,7 @@ from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.descriptors import MOST, Offer
 
 _WRITER_ENDS_S: Final = 2.0
+"""How long to wait for the program in `<(...)` to finish writing."""
 
 
 def offer(words: Sequence[str]) -> None:
@@ -30,26 +31,26 @@ def offer(words: Sequence[str]) -> None:
         raise UsageError(f"zrun has inherited {len(numbers)} descriptors, and can pass on only {MOST}")
 
     positions = []
-    streams = []
+    read_once_pipes = []
     for number in numbers:
         if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
-            continue
+            continue  # an output, as in `3>log`, is passed on as it is
         # The shell turns `<(...)` into a word such as /dev/fd/63. Only a pipe that is named so is taken for an input.
         is_named = any(word.endswith((f"/dev/fd/{number}", f"/proc/self/fd/{number}")) for word in words)
         if is_named and stat.S_ISFIFO(os.fstat(number).st_mode) and not _keep_in_memory(number):
-            streams.append(number)
-        elif stat.S_ISREG(os.fstat(number).st_mode):
-            with suppress(OSError):  # it was opened only as a path
+            read_once_pipes.append(number)
+        elif stat.S_ISREG(os.fstat(number).st_mode):  # a file, or a pipe that has just been replaced with one
+            with suppress(OSError):  # a descriptor that was opened with O_PATH has no position
                 positions.append((number, os.lseek(number, 0, os.SEEK_CUR)))
 
-    Offer(f"zrun-descriptors-{secrets.token_hex(8)}", numbers, positions, streams).export()
+    Offer(f"zrun-descriptors-{secrets.token_hex(8)}", numbers, positions, read_once_pipes).export()
 
 
 def _inherited() -> list[int]:
     """Return the descriptors from the caller, other than the standard streams. Python's own are not inheritable."""
     numbers = []
     for number in sorted(int(entry.name) for entry in Path("/proc/self/fd").iterdir()):
-        with suppress(OSError):  # that of the listing itself
+        with suppress(OSError):  # the descriptor that listed the folder is closed by now
             if number > 2 and os.get_inheritable(number):
                 numbers.append(number)
     return numbers

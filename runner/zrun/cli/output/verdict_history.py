@@ -43,7 +43,7 @@ def _format_first_fault(faults: list[IncidentSummary], fatal: IncidentSummary | 
 def _format_nonfatal_faults(status: JobVerdict, faults: list[IncidentSummary]) -> list[str]:
     """List the faults of a job that has not failed, by whether it has got past them."""
     survived = []
-    remaining = []
+    unresolved = []
     refusals = []
     for fault in faults:
         if fault["class"] == "preemption" and fault["recovered_s"] is None:
@@ -53,9 +53,9 @@ def _format_nonfatal_faults(status: JobVerdict, faults: list[IncidentSummary]) -
         elif _has_got_past(status, fault):
             survived.append(fault)
         else:
-            remaining.append(fault)
+            unresolved.append(fault)
 
-    lines = [*_list_faults("survived", survived), *_list_faults("faults", remaining)]
+    lines = [*_list_faults("survived", survived), *_list_faults("faults", unresolved)]
     if refusals:
         lines.append(row("refused", refusals[-1]["headline"]))
     return lines
@@ -85,7 +85,7 @@ def _has_got_past(status: JobVerdict, fault: IncidentSummary) -> bool:
 
 
 def _list_faults(label: str, faults: list[IncidentSummary]) -> list[str]:
-    """Name the first and the last two different ones in one row, and count the others."""
+    """List the distinct faults in one row. Five faults A to E give "A; D; E; and 2 more"."""
     headlines = list(dict.fromkeys(map(describe, faults)))
     if len(headlines) > _MAX_FAULTS:
         latest = headlines[-(_MAX_FAULTS - 1) :]

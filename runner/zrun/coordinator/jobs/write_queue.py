@@ -57,8 +57,10 @@ class WriteQueue:
             job.run_files.write(entry, actions, {incident.number: incident for incident in job.state.incidents})
             if not live:
                 return
+            # A resume may bring changed settings.
             if isinstance(entry.event, Command) and "spec" in entry.event.options:
                 job.run_files.write_job(job.spec)
+            # An incident or the job's end shows in the verdict at once. Other events wait for `write_due_verdicts`.
             if any(isinstance(action, OpenIncident | CloseIncident | FinishJob) for action in actions):
                 job.run_files.write_verdict()
             else:

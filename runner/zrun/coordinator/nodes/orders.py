@@ -77,9 +77,7 @@ class Link:
         self.peer_lists: PeerLists | None = None
         """Shortens orders by the peer lists that the agent already has. None if the agent does not keep them."""
         self.report_count = 0
-        """The number of reports received over this connection."""
         self.frame_decoder = UpReader()
-        """Decodes the agent's frames."""
 
     def send(self, message: Down) -> None:
         """Send without blocking. A full queue closes the connection."""
@@ -127,14 +125,14 @@ class OrderBook:
     The agent *confirms* orders:
 
     1. A job's machine decides. `set_order` advances the node's `serial`, say to 5, and the node is `unconfirmed`.
-    2. `send` sends order 5. Every REPEAT_S, `nodes_due_for_resend` names the node to the periodic checks, which send it again.
-    3. The agent reports that it has `obeyed` 5, and `on_report` takes the node out of `unconfirmed`.
+    2. `send` sends order 5. The periodic checks send it again every REPEAT_S (`nodes_due_for_resend`).
+    3. The agent reports that it has applied order 5, and `on_report` takes the node out of `unconfirmed`.
 
     The coordinator *acknowledges* reports, which renews the agent's lease. Every order counts as an acknowledgement.
 
     1. After each one, `note_ack_sent` sets the time of the next: 3 s later for a lease of 30 s.
     2. At each report, `owes_ack` says whether that time has come.
-    3. If it will come before the next report, the node is noted in `ack_deadlines`. `nodes_with_overdue_ack` then names it at that time.
+    3. If it will come before the next report, it goes into `ack_deadlines`, for `nodes_with_overdue_ack` to find.
     """
 
     def __init__(self, keys: PeerKeys | None = None) -> None:
@@ -226,7 +224,7 @@ class OrderBook:
     def owes_ack(self, node: str, now: float) -> bool:
         """Return whether to acknowledge the node's report now.
 
-        If the acknowledgement will instead fall due before the next report can be expected, it is noted in `ack_deadlines`.
+        An acknowledgement that will fall due before the next report is noted in `ack_deadlines`.
         """
         desired = self.nodes[node]
         if now >= desired.ack_due:

@@ -2,6 +2,9 @@
 
 A sample that keeps raising goes into the job's *quarantine*, the list of data that later attempts avoid. That list
 holds strings: batch ids, and sample names such as `sample 77 of Images/200/shuffled, spare 12`.
+
+The sample that is read in its place is its *substitute*, normally another one from the same batch. If the batch has no
+other, the substitute is the *spare*: a readable sample that the rank has reported along with the bad one.
 """
 
 import re
@@ -34,7 +37,7 @@ class BadSample:
     index: int
     """The index in the dataset inside any `Subset`, so that every split names the sample alike."""
     spare: int | None = None
-    """What replaces it in a batch that has no other sample. This index is the loader's own."""
+    """Unlike `index`, this is an index of the loader's own dataset, which may be a `Subset`."""
 
     def __str__(self) -> str:
         name = f"sample {self.index} of {self.source}"

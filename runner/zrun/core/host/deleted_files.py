@@ -24,8 +24,8 @@ class DeletionWatch:
     `rmtree` fail, or the `mkdir` that follows.
 
     A local disk is checked every CHECK_S. A file server must not be polled like that, so its checks slow down: to every
-    15 s after a minute, and every 5 minutes after 20. Scripts clear folders when they start or end, so `reset_check_interval` resets
-    that pace.
+    15 s after a minute, and every 5 minutes after 20. Scripts clear folders when they start or end, so the owner calls
+    `reset_check_interval` at those times.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -60,13 +60,15 @@ class DeletionWatch:
         self._checked_at = now
         if self._shared is None:
             self._shared = is_network(self._folder)
+        # The slowing down begins at the first check after a reset. It begins anew if the path is missing, so that the
+        # confirming check follows soon.
         if self._hurried_at is None or self._missing:
             self._hurried_at = now
         return was_missing and self._missing
 
     def restore_own_log(self) -> None:
         """If stderr is a deleted file, create it again with its contents, for stdout too if that is the same file."""
-        with contextlib.suppress(OSError):  # the log is lost, and nothing else
+        with contextlib.suppress(OSError):  # a failure loses only this process's log
             if _STDERR.is_file() and is_missing(self._own_log):
                 with _STDERR.open("rb") as old, os.fdopen(open_append(self._own_log), "ab") as new:
                     shutil.copyfileobj(old, new)

@@ -72,7 +72,7 @@ def _expect_kill(context: EventContext, command: Command) -> None:
     job.latest_attempt.killed_at = context.now + killed_in_s
 
     # The ranks' SIGTERM may be held back for `hold_s`, so that the script reaches its next save. If that save is not
-    # due well before the kill, `script_saves.next_save_wait_s` returns 0, and the signal goes out at once.
+    # due well before the kill, there is nothing to wait for, and the signal goes out at once.
     if job.pending_stop.hold_s > killed_in_s and not script_saves.next_save_wait_s(context, killed_in_s):
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 

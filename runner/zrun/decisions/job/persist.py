@@ -3,8 +3,8 @@
 All nodes that hold a snapshot newer than every checkpoint get the order, and divide the work among themselves. The
 first success is the result. The write has failed only once no node can succeed any more.
 
-- Every end but success passes through `end_job_after_persisting`. The job waits in PERSISTING, and then ends as was decided, whatever
-  the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
+- Every end but success passes through `end_job_after_persisting`. The job waits in PERSISTING, and then ends as was
+  decided, whatever the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
 - A job that lacks a node writes while it waits for one. Its next attempt does not wait for that write.
 
 `_order_write` numbers the request and names its writers, and orders.py tells them. Each answers with a `Persisted`,
@@ -41,6 +41,7 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
     job = context.job
     holders = _find_holders(job)
     is_late = job.gone_by is not None and context.now >= job.gone_by
+    # Skip the write if there is no time, if no node has a snapshot to write, or if no resume would use that snapshot.
     if at_once or is_late or not holders or (job.policy >= Policy.V6 and _is_state_refused(job)):
         job.snapshot_write = None
         context.finish(conclusion.stage, conclusion.reason())

@@ -106,7 +106,7 @@ def _search_records(run: RunFolder, step: int | None, batch: str | None) -> _Rec
             batch_ids = [batch] if batch is not None else record.steps.get(step or 0, [])
             for batch_id in batch_ids:
                 share = _describe_share(rank, record, batch_id)
-                if share is None:
+                if share is None:  # another rank has read this batch, or its record is incomplete
                     continue
                 shares.append(share)
                 if batch is not None:
@@ -159,7 +159,7 @@ def _describe_recorded(run: RunFolder, skip: list[str], step: int | None, batch:
 
 
 def read_facts(run: RunFolder, checkpoints: StoragePath) -> DataFacts:
-    """Read `data_order_file.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
+    """Read `data.json` or the newest checkpoint, whichever has more finished epochs. Raises NotFoundError."""
     candidates = [_parse_facts(_read_json(run.data_order_file)), _parse_facts(_read_from_checkpoint(checkpoints))]
     known_facts = [facts for facts in candidates if facts is not None]
     if not known_facts:

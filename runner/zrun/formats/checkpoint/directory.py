@@ -66,7 +66,7 @@ def claimed_resume_steps(directory: StoragePath) -> dict[int, int | None]:
     """
     resume_steps: dict[int, int | None] = {}
     for attempt in claimed_by(directory):
-        with contextlib.suppress(FileNotFoundError):  # archived concurrently
+        with contextlib.suppress(FileNotFoundError):  # another process has moved the claim since the listing
             resume_steps[attempt] = _resumed_from(get_storage(directory).read(claim_file(directory, attempt)))
     return resume_steps
 

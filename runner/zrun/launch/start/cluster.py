@@ -66,7 +66,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         if choice.warning:
             say(f"zrun: warning: {choice.warning}")
 
-        # A choice without a folder asks for a new run. One that is `needs_no_start` has a run that needs no start.
+        # A choice without a folder asks for a new run.
         if choice.folder is None:
             folder = _create_run(job_file)
             job = _submit(client, spec, folder, fresh=job_file.fresh)
@@ -75,7 +75,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         else:
             folder = choice.folder
             job = next(run.job for run in earlier_runs if run.folder == folder)
-            if not choice.needs_no_start:
+            if not choice.needs_no_start:  # a run that `attach` or `once` has matched is only followed
                 _resume(client, job_file, job, folder)
         _print_join_hint(client, spec.nodes_min, address)
 

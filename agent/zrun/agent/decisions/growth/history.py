@@ -14,14 +14,14 @@ from zrun.agent.decisions.trend import Track, Trend
 from zrun.core.diagnosis.growth import Growth, Role
 
 BLAME_SHARE: Final = 1 / 3
-"""A growth is blamed for a failure once it has taken this share of the room.
+"""A growth is blamed for a failure once it has taken this fraction of the room.
 
-Likewise, the job's processes are blamed for a growth once they account for this share of it.
+Likewise, the job's processes are blamed for a growth once they account for this fraction of it.
 """
 NO_ROOM: Final = 0.03
-"""With at most this share of its limit left, a resource counts as used up."""
+"""With at most this fraction of its limit left, a resource counts as used up."""
 NO_GROWTH: Final = 0.01
-"""A change by less than this share of the limit is no growth."""
+"""A change by less than this fraction of the limit is no growth."""
 _LEAST_STEPS: Final = 2
 """Each half of a window must have this many steps. Growth within one step or evaluation usually ends with it."""
 
@@ -31,8 +31,8 @@ class LimitHistory:
     """The history of one limit: the total that counts against it, and each holder's share of that.
 
     A Track has the parallel lists `times`, `steps`, `used` and `room`, whose indices are called *points*. It finds
-    Trends, which are windows of steady growth from a point `first_point` to a point `last_point`. A rise from 20 to 60 GB under
-    a limit of 100 GB has a `initial_headroom` of 80 GB, and has `total_growth` 40 GB.
+    Trends, which are windows of steady growth between two points. For a rise from 20 to 60 GB under a limit of 100 GB,
+    the `initial_headroom` is 80 GB, and the `total_growth` is 40 GB.
     """
 
     latest_reading: Reading

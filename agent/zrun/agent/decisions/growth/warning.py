@@ -1,7 +1,8 @@
 """Decides whether to warn that a leak will reach its limit before the job ends.
 
 Say that a job begins with 80 GB left of its limit, its *room*, and leaks 10 GB an hour. After 4 h, its samples show a
-*trend*, a window of steady growth, that has `total_growth` 40 GB of a `initial_headroom` of 80 GB. That is enough for a warning.
+*trend*, a window of steady growth, whose `total_growth` is 40 GB and whose `initial_headroom` is 80 GB. Half of the
+room is gone, which is enough for a warning.
 
 The samples are in a Track, with the parallel lists `times`, `steps`, `used` and `room`, whose indices are *points*.
 """
@@ -38,7 +39,7 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
     # Skip the windows whose growth is tiny, or too small for a warning even against the least room ever seen.
     least_growth = max(NO_ROOM * history.latest_reading.limit, WARN_SHARE * min(track.room))
     for trend in track.trends(last, _WARN_PARTS, least_growth):
-        # `remaining_growth` is the growth that is still expected. If it flattens out, this is probably a cache that fills.
+        # Growth that flattens out is probably a cache that fills.
         # The remaining windows are shorter, and could only miss that flattening, so they are not tried.
         if trend.remaining_growth < _OVERSHOOT * track.room[last]:
             return None
@@ -46,8 +47,8 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
         if not _is_convincing(track, trend):
             continue
 
-        # `initial_headroom` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly takes
-        # 15 GB, the second term gives the 25 GB that are really left for the leak.
+        # `initial_headroom` excludes what recurring peaks need. If 40 GB are free now, but each evaluation briefly
+        # takes 15 GB, the second term gives the 25 GB that are really left for the leak.
         room = min(track.room[last], trend.initial_headroom - trend.total_growth)
         growth = history.describe(trend, room, _WARN_PARTS)
         in_workers = growth.role is Role.LOADER
@@ -56,6 +57,7 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
             continue
         if in_workers and _was_as_high_before(track, trend):
             continue
+        # A leak is harmless if the job reaches its time limit or its last step before the room is used up.
         if growth.left_s < min(ends_in_s, _training_left_s(track, trend, total_steps)):
             return growth
     return None

@@ -86,19 +86,19 @@ class Pairing:
     def _pair_variables(self, scopes: list[Scope]) -> None:
         """Pair each scope's variables by name, and all that they refer to."""
         # The variables that the loops assign come last, since they may refer to other objects than when saved.
-        late = []
+        loop_variables = []
         for scope in scopes:
             if scope.name not in self._scope_indexes:
                 continue
             index = self._scope_indexes[scope.name]
             self.pairs[index] = Pair(scope, self._viewer.view(scope))
             for name, reference in self._nodes[index].get("members", {}).items():
-                pair = reference, scope.variables.get(name, MISSING)
+                candidate = reference, scope.variables.get(name, MISSING)
                 if name in scope.loop_assigned_names:
-                    late.append(pair)
+                    loop_variables.append(candidate)
                 else:
-                    self._pair_all([pair])
-        self._pair_all(late[::-1])
+                    self._pair_all([candidate])
+        self._pair_all(loop_variables[::-1])
 
     def _pair_all(self, waiting: list[tuple[Any, Any]]) -> None:
         """Pair each (reference, live value) and its children. `waiting` is a stack, so its last entry comes first."""
@@ -134,6 +134,7 @@ class Pairing:
 
         if (view.kind, view.shape) != (node["kind"], node.get("shape")) or not self._can_take(node, view):
             return
+        # A generator's content is the position of its `yield`. The live one may not have got that far yet.
         if view.kind is Kind.GENERATOR and self._final and view.content != node["content"]:
             view = self._advance(value, node)
 

@@ -25,6 +25,7 @@ class SaveTerms:
         is_export: It has no optimizer state.
         lead: A restart prefers it to zrun's state if it is more than this many steps newer. With None, the job's
             resume point stays at zrun's state, because the restart's choice cannot be predicted.
+            With a lead of 10 and zrun's state at step 100, a save is preferred from step 111 on.
         origin: A checkpoint from before this job, which the script has read before its first step.
 
     """

@@ -83,7 +83,7 @@ class Resumption:
 
     @property
     def needs_updates(self) -> bool:
-        """Whether `before_update` has anything to do."""
+        """Whether `before_update` has anything to do: follow a possible warm-up, or raise a refusal."""
         return self._machine.state in WARMING_UP or self._machine.refusal is not None
 
     @property
@@ -173,7 +173,7 @@ class Resumption:
 
         The verifier then checks that resume, and continues the step count from its save.
         """
-        if self._training.uses_session:
+        if self._training.uses_session:  # a Session restores its state and its step itself
             return None
         reads = self._evidence.saves_read_by_any_rank()
         if not reads:
@@ -192,6 +192,7 @@ class Resumption:
     def _describe_reads(self, file_by_save: dict[SaveId | None, str]) -> Resume | None:
         """Return the resume that reads such as {SaveId(attempt=1, step=100): "/out/100/model.pt"} stand for."""
         # A file has no SaveId if zrun cannot tell which weights it holds, as after a write in the background.
+        # There is then no reference to compare the weights with.
         if None in file_by_save:
             return None
         newest_first = sorted(filter(None, file_by_save), reverse=True)

@@ -104,7 +104,9 @@ class DeepSpeedAdapter(EngineAdapter):
         engine = self.engine
         for name in _COUNTERS:
             setattr(engine, name, state["counters"][name])
-        if state["accumulation_steps"] != engine.gradient_accumulation_steps():  # usual at another world size
+        # The accumulation often changes with the world size. The engine updates whenever `micro_steps` is a multiple of
+        # it, so the saved count could put the engine in the middle of a step.
+        if state["accumulation_steps"] != engine.gradient_accumulation_steps():
             engine.micro_steps = engine.global_steps * engine.gradient_accumulation_steps()
 
         if (scale := self._loss_scale()) is not None:

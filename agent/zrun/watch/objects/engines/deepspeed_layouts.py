@@ -15,7 +15,7 @@ from zrun.watch.objects.engines.adapter import Partition, Segment
 
 
 def _concatenated(tensor: Any, parameters: Sequence[Any], rank: int = 0, padding: Sequence[int] = ()) -> Partition:
-    """Part `rank` of the concatenated parameters, which are split into parts of equal size.
+    """Describe a rank's part of parameters that were concatenated, and then split into parts of equal size.
 
     Take parameters of 6 and 4 elements on two ranks. Rank 1's `tensor` has 5 elements: the last of the first parameter
     at offset 0, and all of the second at offset 1. `padding` is the gap after each parameter.
@@ -63,6 +63,7 @@ def _stage1_and_2(zero: Any) -> list[list[Partition]]:
 
 
 def _stage3(zero: Any) -> list[list[Partition]]:
+    """Stage 3 cuts a large parameter group into subgroups, each of which has its own flat master tensor."""
     groups: list[list[Partition]] = [[] for _ in zero.optimizer.param_groups]
     for index, tensor in enumerate(zero.fp32_partitioned_groups_flat):
         groups[zero.sub_group_to_group_id[index]].append(stage3_partition(tensor, zero.fp16_groups[index]))
@@ -70,6 +71,7 @@ def _stage3(zero: Any) -> list[list[Partition]]:
 
 
 def _bf16(wrapper: Any) -> list[list[Partition]]:
+    """Each group has one flat master tensor, which is split among the ranks."""
     return [
         [_concatenated(tensor, wrapper.bf16_groups[index], dist.get_rank(wrapper.real_dp_process_group[index]))]
         for index, tensor in enumerate(wrapper.fp32_groups_flat_partition)

@@ -1,8 +1,7 @@
 """`zrun ckpt pin|unpin|prune`: checkpoint retention, using the same policy as the ranks.
 
-`prune` deletes two kinds of thing. Each checkpoint gets a RetentionDecision, which has it as `checkpoint_info` and says whether
-to keep it. A *leftover* is what a failed save has left. It is deleted by age, unless it holds files that zrun has not
-written.
+`prune` deletes the checkpoints that the policy does not keep, and *leftovers*, the files of failed saves. A leftover is
+deleted by age, unless it holds files that zrun has not written.
 """
 
 import time
@@ -184,6 +183,7 @@ def _checkpoint_row(
 ) -> dict[str, Any]:
     reason = decision.reason
     if not decision.keep and decision.checkpoint_info.path not in deleted_paths:
+        # The deletion has either failed, or was skipped because a process is reading the checkpoint.
         reason = errors.get(decision.checkpoint_info.path, "being read")
     return {
         "step": decision.checkpoint_info.step,

@@ -71,6 +71,7 @@ def _is_job_file(path: Path) -> bool:
         return path.suffix not in (".py", ".sh")
     # The empty Translation serves only to read the start of the file.
     head = Translation([], Path.cwd(), {}).read_head(path)
+    # A job file has a `run:` field. A script with a shebang may have such a line too, as in a here-document.
     return any(line.startswith("run:") for line in head.splitlines()) and not head.startswith("#!")
 
 

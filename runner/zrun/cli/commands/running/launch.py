@@ -218,7 +218,7 @@ def launch(
         return run_pod(job_file, address, once)
     if address:
         target, continued = submit_run(job_file, address, attach=attach, once=once)
-        # A viewer that is not the `owns_job` only detaches at Ctrl-C, and leaves the job running.
+        # This viewer does not own the job, so Ctrl-C only detaches it.
         return Viewer(target, owns_job=False, as_json=as_json, detach=detach, has_earlier_attempts=continued).run()
     return launch_embedded(spec, job_file, options)
 
@@ -423,9 +423,9 @@ def _follow(
 def _gives_way(origin: Origin, run: PreparedRun) -> bool:
     """Whether to omit this run's verdict, because another run tells the outcome.
 
-    A job file's run gives way to an older run of the same training. A command's run gives way to its launches, if they
-    did all the training. It also gives way to a new run, if zrun has resumed it unasked and its ranks have refused
-    that.
+    - A job file's run has turned out to repeat an older run's training, and that run is resumed instead.
+    - A command on one node, such as a sweep script, has only launched trainings, which have their own verdicts.
+    - zrun has resumed such a command unasked, and its ranks have refused that, so a new run follows.
     """
     if isinstance(origin, JobFile):
         return bool(other_runs.read_match(run.folder))

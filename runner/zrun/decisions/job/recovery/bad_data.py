@@ -16,10 +16,7 @@ from zrun.decisions.policy import Policy
 
 
 def count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
-    """Count a strike against the batch on which the attempt has failed, if that batch can be the cause.
-
-    A batch with enough strikes is left out of later attempts.
-    """
+    """Count a strike against the batch on which the attempt has failed, if that batch can be the cause."""
     failure = incident.verdict.failure if incident.verdict is not None else None
     if (
         failure is not None
@@ -41,7 +38,7 @@ def quarantine_data(
     failure = incident.verdict.failure
     assert failure is not None
 
-    # A batch that runs out of memory is too large, not bad. Before V3, it counted as poison too.
+    # Any fault becomes poison, except an OOM, whose batch is only too large. Journals from before V3 lack that rule.
     if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
         incident.fault = FaultClass.POISON
     job.quarantined += entries
