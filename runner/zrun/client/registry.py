@@ -17,6 +17,7 @@ from zrun.core.host import atomic_files, locks
 from zrun.core.host.procfs import read_or_empty
 
 _TRIES: Final = 1000
+_TYPICAL_LINE_BYTES: Final = 150
 _LONGEST: Final = 2000
 """Approximate line count above which runs whose directory was deleted are dropped."""
 
@@ -95,8 +96,7 @@ def _append(path: Path, line: bytes) -> bool:
         if not path.exists() or path.stat().st_ino != os.fstat(handle).st_ino:
             return False
         file.write(line)
-        # A line has about 150 bytes.
-        if file.tell() > _LONGEST * 150:
+        if file.tell() > _LONGEST * _TYPICAL_LINE_BYTES:
             _compact(path)
         return True
 

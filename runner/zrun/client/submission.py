@@ -77,18 +77,17 @@ def submit(
     process = subprocess.run(
         [*command, "--", *args], stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
     )
-    job = process.stdout.strip()
+    output = process.stdout.strip()
     if isinstance(file, Mapping):
         path.unlink()
 
-    if process.returncode or not job:
+    if process.returncode or not output:
         raise _ERRORS.get(process.returncode, ZrunError)(process.stderr.strip().removeprefix("zrun: "))
     for line in process.stderr.splitlines():
         if line.startswith("zrun: warning:"):
             print(line, file=sys.stderr)
 
-    if on == "slurm":
-        job = json.loads(job)["job"]
+    job = json.loads(output)["job"] if on == "slurm" else output
     # A run that waits in Slurm's queue has not reached the coordinator yet. Any other can be looked up there.
     if coordinator and not slurm_record.read(RunFolder(runs / job)):
         return Job.find(job, coordinator=coordinator)

@@ -43,9 +43,8 @@ class QuietNodes:
     def find(self, silence_now: float, since_sweep_s: float) -> list[NodeEntry]:
         """Return the nodes that are disconnected, or have been silent for half (ABSENT) of the shortest lease."""
         cluster = self.cluster
-        absent_s = ABSENT * min(
-            (IDLE_TIMEOUT_S, *(job.spec.restart.lease_s for job in cluster.unfinished_jobs.values()))
-        )
+        leases_s = [job.spec.restart.lease_s for job in cluster.unfinished_jobs.values()]
+        absent_s = ABSENT * min((IDLE_TIMEOUT_S, *leases_s))
         # A node that stayed in contact can prove, by a pause in its collectives, that another has stopped training.
         # But if this process has itself stalled, no node was in contact. `absent_at` rules out proofs from that time.
         if since_sweep_s >= absent_s:
@@ -70,22 +69,15 @@ class QuietNodes:
                     if node_entry.node not in job.event_summary.silent:
                         # Journal the job's latest step first, because the node's heartbeats are about to be lost.
                         self.cluster.record_progress(job)
-                        self.cluster.emit(
-                            job.id,
-                            NodeSilent(
-                                node_entry.node, node_entry.boot, is_closed=node_entry.disconnected_at is not None
-                            ),
-                        )
+                        is_closed = node_entry.disconnected_at is not None
+                        self.cluster.emit(job.id, NodeSilent(node_entry.node, node_entry.boot, is_closed=is_closed))
 
     def tell_jobs(self, node_entry: NodeEntry, silence_now: float) -> None:
         """Tell a quiet node's jobs that it has disconnected (NodeGone), or that its lease has expired (NodeSilent)."""
         cluster = self.cluster
-        # `jobs_by_node` has, for each node, the jobs that may use it.
-        for job in [
-            cluster.unfinished_jobs[name]
-            for name in cluster.jobs_by_node.get(node_entry.node, ())
-            if name in cluster.unfinished_jobs
-        ]:
+        job_ids = cluster.jobs_by_node.get(node_entry.node, ())  # the jobs that may use the node
+        jobs = [cluster.unfinished_jobs[job_id] for job_id in job_ids if job_id in cluster.unfinished_jobs]
+        for job in jobs:
             member = job.state.nodes.get(node_entry.node)
             # `boot` identifies one start of the agent. The job may know this node from another start.
             if member is None or member.boot != node_entry.boot:

@@ -23,7 +23,9 @@ def find_new_deadline(job: JobRecord) -> float | None:
     """Return the time by which a stopping job must have saved, unless that has been judged already."""
     state = job.state
     is_to_save = state.stage is Stage.STOPPING and state.pending_stop is not None and state.pending_stop.how is End.SAVE
-    if not is_to_save or state.latest_attempt is None or job.spec.observe:
+    if not is_to_save or state.latest_attempt is None:
+        return None
+    if job.spec.observe:  # zrun saves nothing for a job that it only observes
         return None
     # The earlier of two times, where known: the end of a preemption's grace period, and the scheduler's kill.
     deadline = min(filter(None, (state.gone_by, state.latest_attempt.killed_at)), default=None)

@@ -52,7 +52,9 @@ def describe(request: Request, times: SaveTimes | None, grace_s: float, *, has_s
 
     # Under Slurm, `killed_in_s` is the time until SIGKILL, which may come before the job's own grace period ends.
     left_s = min(grace_s, body.get("killed_in_s", grace_s))
-    if not times.fits(left_s) or (left_s < grace_s and not times.save_s):
+    is_cut_short = left_s < grace_s
+    is_save_unmeasured = not times.save_s
+    if not times.fits(left_s) or (is_cut_short and is_save_unmeasured):
         doing = "preempting" if action == "preempt" else "stopping"
         return f"{doing}: the {left_s:.0f} s left may not be enough for a save"
     return f"preempting: saving, then {exiting}" if action == "preempt" else "stopping after a save"

@@ -56,14 +56,18 @@ def _read(path: Path) -> dict[str, Any]:
 
     if isinstance(template, dict) and template.get("kind") == "PodTemplate":
         template = template.get("template")
-    if (
-        not isinstance(template, dict)
-        or template.get("kind", "Pod") != "Pod"
-        or template.keys() - {"apiVersion", "kind", "metadata", "spec"}
-        or not all(isinstance(template.get(key, {}), dict) for key in ("metadata", "spec"))
-    ):
-        raise UsageError(f"{path} is not a pod template", _EXAMPLE)
-    return template
+    if isinstance(template, dict) and _looks_like_pod(template):
+        return template
+    raise UsageError(f"{path} is not a pod template", _EXAMPLE)
+
+
+def _looks_like_pod(template: dict[str, Any]) -> bool:
+    """Whether the template has only a Pod's top-level keys, any of which may be left out."""
+    return (
+        template.get("kind", "Pod") == "Pod"
+        and template.keys() <= {"apiVersion", "kind", "metadata", "spec"}
+        and all(isinstance(template.get(key, {}), dict) for key in ("metadata", "spec"))
+    )
 
 
 def _merge(ours: Any, theirs: Any, key: str) -> Any:

@@ -85,7 +85,7 @@ def drive_common(state: NodeState, kind: StopKind, within_s: float, why: str) ->
     if not proposal.step:
         if not answered:
             record.common_step_answer = CommonAnswer(
-                proposal.sequence, _soonest(workers, proposal.raised), agreed=False
+                proposal.sequence, _earliest_step(workers, proposal.raised), agreed=False
             )
         return
 
@@ -112,7 +112,9 @@ def _pass_to_ranks(state: NodeState, proposal: CommonStep, kind: StopKind, withi
         write_request(state, record.stop_proposal, within_s, why)
 
 
-def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, raised: int) -> None:
+def _answer(
+    state: NodeState, ask: StopProposal, workers: list[WorkerRecord], sequence: int, late_proposals: int
+) -> None:
     """Accept once every rank has acknowledged the step, or propose a later one if a rank has passed it."""
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     # This returns `ask` confirmed, or moved to a later step, or unchanged while acknowledgements are outstanding.
@@ -122,16 +124,18 @@ def _answer(state: NodeState, ask: StopProposal, workers: list[WorkerRecord], se
     if advanced.confirmed:
         state.record.common_step_answer = CommonAnswer(sequence, ask.step, agreed=True)
     elif advanced != ask:
-        state.record.common_step_answer = CommonAnswer(sequence, _soonest(workers, raised + 1), agreed=False)
+        state.record.common_step_answer = CommonAnswer(
+            sequence, _earliest_step(workers, late_proposals + 1), agreed=False
+        )
 
 
-def _soonest(workers: list[WorkerRecord], raised: int) -> int:
+def _earliest_step(workers: list[WorkerRecord], late_proposals: int) -> int:
     """Return the earliest step that no rank will reach before the request does.
 
-    `raised` counts the proposals that came too late. Each doubles the margin. With steps of 0.125 s, two fit into
-    TRIP_S. If the foremost rank is in step 100, the result is then 103, and 105 after one late proposal.
+    Each proposal that came too late doubles the margin. With steps of 0.125 s, two steps fit into TRIP_S. If the
+    foremost rank is in step 100, the result is then 103, and 105 after one late proposal.
     """
     heartbeats = [worker.heartbeat for worker in workers if worker.heartbeat is not None]
     step_s = max(min((heartbeat.step_s for heartbeat in heartbeats if heartbeat.step_s > 0), default=TRIP_S), 1e-4)
-    margin_steps = min(int(TRIP_S * 2 ** min(raised, 10) / step_s), MAX_MARGIN)
+    margin_steps = min(int(TRIP_S * 2 ** min(late_proposals, 10) / step_s), MAX_MARGIN)
     return max(heartbeat.step for heartbeat in heartbeats) + 1 + margin_steps

@@ -65,14 +65,14 @@ class Leftovers:
         """The claimed resources, each with its kind: SEGMENT or FOLDER."""
         self._baseline: set[Key | None] = set()
         """The files that existed at the last baseline, which `scan` never claims."""
-        self._examined: dict[Key, int] = {}
+        self._scan_counts: dict[Key, int] = {}
         """How many scans have met each unclaimed path. Its owner is sought at the 1st, 2nd, 4th, 8th and so on."""
 
     def reset_baseline(self, now: float) -> None:
         """Take a baseline after cleanup: nothing that exists now belongs to the job."""
         self._since = now
         self._baseline = {_key(path) for folder in (self._shm, *self._temps) for path in list_or_empty(folder)}
-        self._examined.clear()
+        self._scan_counts.clear()
 
     def add_temp_dir(self, temp: Path) -> None:
         if temp not in self._temps:
@@ -95,13 +95,13 @@ class Leftovers:
         """
         # Index the unclaimed paths as /proc shows them: a segment by its file id, a folder by its socket's inode.
         segments = {
-            key.file_id: key for path in list_or_empty(self._shm) if (key := self._unclaimed(path, closely=closely))
+            key.file_id: key for path in list_or_empty(self._shm) if (key := self._key_to_check(path, closely=closely))
         }
         folders_by_socket = kernel_tables.unix_sockets(SOCKET_DIRS, self._temps)
         sockets = {
             inode: key
             for inode, folder in folders_by_socket.items()
-            if (key := self._unclaimed(folder, closely=closely))
+            if (key := self._key_to_check(folder, closely=closely))
         }
         if not segments and not sockets:
             return
@@ -134,13 +134,18 @@ class Leftovers:
         removed += self._sweep_system_v()
         return removed, unremovable
 
-    def _unclaimed(self, path: Path, *, closely: bool) -> Key | None:
+    def _key_to_check(self, path: Path, *, closely: bool) -> Key | None:
         """Return the key of an unclaimed path that is due for a check. Backs off exponentially unless `closely`."""
         key = _key(path)
-        if key is None or key in self._claimed or key in self._baseline or not self._is_young(path):
+        if key is None or key in self._claimed:
             return None
-        times = self._examined[key] = self._examined.get(key, 0) + 1
-        is_power_of_two = times & (times - 1) == 0
+        predates_job = key in self._baseline or not self._was_created_during_job(path)
+        if predates_job:
+            return None
+
+        # Another job's file stays unclaimed forever, and must not cost a search of /proc at every scan.
+        scan_count = self._scan_counts[key] = self._scan_counts.get(key, 0) + 1
+        is_power_of_two = scan_count & (scan_count - 1) == 0
         return key if closely or is_power_of_two else None
 
     def _claim_by_name(self, path: Path) -> None:
@@ -163,19 +168,17 @@ class Leftovers:
 
     def _is_removable(self, key: Key) -> bool:
         path = Path(key.path)
-        return _key(path) == key and self._is_young(path)
+        return _key(path) == key and self._was_created_during_job(path)
 
-    def _is_young(self, path: Path) -> bool:
+    def _was_created_during_job(self, path: Path) -> bool:
         return kernel_tables.creation_time(path) >= self._since - CLOCK_TOLERANCE_S
 
     def _sweep_system_v(self) -> list[str]:
         removed = []
         for segment in kernel_tables.list_system_v():
-            if (
-                segment.uid != os.geteuid()
-                or segment.attachment_count
-                or not self._made_by(segment.creator_pid, segment.changed_unix)
-            ):
+            if segment.uid != os.geteuid() or segment.attachment_count:
+                continue  # it is another user's, or a live process uses it
+            if not self._made_by(segment.creator_pid, segment.changed_unix):
                 continue
             if kernel_tables.remove_system_v(segment.id):
                 removed.append(f"System V shared memory {segment.id} ({format_size(segment.size)})")

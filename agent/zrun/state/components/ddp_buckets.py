@@ -82,8 +82,10 @@ class BucketOrder:
 
     def resume(self, saved: Any) -> str | None:
         """Prime this DDP from a saved `state` and return a warning or None. All ranks must call this."""
-        if not _can_be_primed(self._ddp) or saved is None:
-            return None  # the obstacle is already reported at every start
+        if not _can_be_primed(self._ddp):
+            return None  # it never rebuilds its buckets, or has an `obstacle`, which is reported at every start
+        if saved is None:  # no order was recorded, as before the first backward pass
+            return None
 
         static = isinstance(saved, dict)
         if static != bool(self._ddp.static_graph):

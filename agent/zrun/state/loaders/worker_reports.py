@@ -140,9 +140,9 @@ class _ReportingWorker:
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
-        self._state = LoaderWorkerState(setup.collate_fn, setup.init_fn, setup.seeking)
+        self._worker_state = LoaderWorkerState(setup.collate_fn, setup.init_fn, setup.seeking)
         """Reads and sets this worker's generators. Its `data` follows the worker's copy of the dataset."""
-        self._restore_steps: deque[Callable[[], tuple[None, Any] | None]] = deque()
+        self._restore_tasks: deque[Callable[[], tuple[None, Any] | None]] = deque()
         self._dropped_error: ExceptionWrapper | None = None
         """The first error among the answers that `put` has dropped."""
         self._problem = ""
@@ -160,10 +160,10 @@ class _ReportingWorker:
         Restore              zrun sets the generators
         anything else        torch starts a new pass, or ends the worker
         """
-        self._state.info = self._state.info or get_worker_info()
+        self._worker_state.info = self._worker_state.info or get_worker_info()
         while True:
-            while self._restore_steps:
-                if (own_request := self._guarded(self._restore_steps.popleft())) is not None:
+            while self._restore_tasks:
+                if (own_request := self._guarded(self._restore_tasks.popleft())) is not None:
                     return own_request
             request = self._setup.requests.get(*args, **kwargs)
             if isinstance(request, TakeState):
@@ -173,13 +173,15 @@ class _ReportingWorker:
             else:
                 break
 
-        if self._state.generator_states is None:  # the first request, or the first after a Restore
-            self._guarded(self._state.take_initial_states)
+        # This holds at the worker's first request, and at the first after a Restore.
+        needs_initial_states = self._worker_state.generator_states is None
+        if needs_initial_states:
+            self._guarded(self._worker_state.take_initial_states)
         is_for_batch = isinstance(request, tuple)
         if is_for_batch and self._wants_stream_state:
-            self._stream_state = self._guarded(self._state.take_stream_state) or TakenState(None, self._problem)
-        elif not is_for_batch and self._state.data is not None:  # a new pass, or the worker's end
-            self._guarded(self._state.data.end_pass)
+            self._stream_state = self._guarded(self._worker_state.take_stream_state) or TakenState(None, self._problem)
+        elif not is_for_batch and self._worker_state.data is not None:  # a new pass, or the worker's end
+            self._guarded(self._worker_state.data.end_pass)
         self._wants_stream_state = False
         self._asked_at = time.monotonic()
         return request
@@ -200,22 +202,22 @@ class _ReportingWorker:
                 batch = self._dropped_error
             self._dropped_error = None
 
-        changed = self._guarded(self._state.collect_changes) or {}
+        changed = self._guarded(self._worker_state.collect_changes) or {}
         busy_s = time.monotonic() - self._asked_at
         report = Report(
-            self._state.info.id,
+            self._worker_state.info.id,
             number,
-            self._state.initial_generator_states,
+            self._worker_state.initial_generator_states,
             changed,
             self._problem,
             busy_s,
             self._stream_state,
-            self._state.changed_counters,
+            self._worker_state.changed_counters,
         )
 
         self._stream_state = None
-        self._state.changed_counters = []
-        self._state.initial_generator_states = None
+        self._worker_state.changed_counters = []
+        self._worker_state.initial_generator_states = None
         self._setup.answers.put((_Envelope(self._setup.address, report), batch))
 
     def _guarded(self, action: Callable[[], Any]) -> Any:
@@ -232,22 +234,22 @@ class _ReportingWorker:
     # Restoring
 
     def _queue_restore(self, restore: Restore) -> None:
-        self._state.generator_states = None
-        self._state.drawn_before_restore = restore.drawn
-        self._restore_steps.append(partial(self._probe, restore))
-        self._restore_steps.append(partial(self._set_generators, restore))
-        self._restore_steps.extend(partial(_unnumbered_request, indices) for indices in restore.pending)
+        self._worker_state.generator_states = None
+        self._worker_state.drawn_before_restore = restore.drawn
+        self._restore_tasks.append(partial(self._probe, restore))
+        self._restore_tasks.append(partial(self._set_generators, restore))
+        self._restore_tasks.extend(partial(_unnumbered_request, indices) for indices in restore.pending)
 
     def _probe(self, restore: Restore) -> tuple[None, Any] | None:
         """Request a batch if a generator is missing, because loading a sample may create it."""
-        if restore.probe and self._state.missing_generators(restore.drawn & restore.states.keys()):
+        if restore.probe and self._worker_state.missing_generators(restore.drawn & restore.states.keys()):
             return _unnumbered_request(restore.probe[0])
         return None
 
     def _set_generators(self, restore: Restore) -> None:
-        if names := self._state.missing_generators(restore.drawn & restore.states.keys()):
+        if names := self._worker_state.missing_generators(restore.drawn & restore.states.keys()):
             self._problem = f"the generator {names[0]} does not exist any more"
-        self._state.write_generators(restore.states)
+        self._worker_state.write_generators(restore.states)
 
 
 def _unnumbered_request(indices: Any) -> tuple[None, Any]:

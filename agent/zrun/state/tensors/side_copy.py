@@ -101,21 +101,20 @@ class SideCopy:
         self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
         self._checksums_event = record_event(device)
         """The device event that follows the checksums."""
-        self._queued = threading.Event()
+        self._queueing_ended = threading.Event()
         self._copies_event: Any = None
         """The device event that follows the copies, while they are under way."""
-        self._complete = False
-        """Whether the copy of every tensor was queued."""
+        self._has_queued_all = False
 
     def queued(self) -> Any:
         """Wait until no more copies will be queued. Return the event that follows them, or None if they are over."""
-        self._queued.wait()
+        self._queueing_ended.wait()
         return self._copies_event
 
     def wait(self) -> bool:
         """Wait until the device has stopped copying. Return whether it has copied every tensor."""
         _poll(self.queued())
-        return self._complete
+        return self._has_queued_all
 
     def run(self, spread: Spread = map) -> None:
         """Raise CheckpointError unless the targets end up equal to the sources as they were at the start."""
@@ -124,10 +123,10 @@ class SideCopy:
             bind_thread(self._device)
             _poll(self._checksums_event)
             with torch.get_device_module(self._device).stream(self._stream):
-                expected = self._queue()
+                expected = self._queue_copies()
         finally:
             self._pairs = ()
-            self._queued.set()
+            self._queueing_ended.set()
             _poll(self._copies_event)  # the targets may be freed after this call
             self._copies_event = None
 
@@ -138,7 +137,7 @@ class SideCopy:
                 raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
         SideCopy.verified += 1
 
-    def _queue(self) -> list[str]:
+    def _queue_copies(self) -> list[str]:
         """Queue the copies, and return the sources' checksums. Those are fetched first, to free device memory."""
         self._require_own_stream()
         expected = self._sums.result()
@@ -159,7 +158,7 @@ class SideCopy:
         finally:
             self._require_own_stream()
             self._copies_event = record_event(self._device)
-        self._complete = True
+        self._has_queued_all = True
         return expected
 
     def _require_own_stream(self) -> None:

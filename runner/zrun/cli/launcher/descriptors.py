@@ -37,7 +37,7 @@ def offer(words: Sequence[str]) -> None:
             continue  # an output, as in `3>log`, is passed on as it is
         # The shell turns `<(...)` into a word such as /dev/fd/63. Only a pipe that is named so is taken for an input.
         is_named = any(word.endswith((f"/dev/fd/{number}", f"/proc/self/fd/{number}")) for word in words)
-        if is_named and stat.S_ISFIFO(os.fstat(number).st_mode) and not _keep_in_memory(number):
+        if is_named and stat.S_ISFIFO(os.fstat(number).st_mode) and not _replace_pipe_with_file(number):
             read_once_pipes.append(number)
         elif stat.S_ISREG(os.fstat(number).st_mode):  # a file, or a pipe that has just been replaced with one
             with suppress(OSError):  # a descriptor that was opened with O_PATH has no position
@@ -56,7 +56,7 @@ def _inherited() -> list[int]:
     return numbers
 
 
-def _keep_in_memory(number: int) -> bool:
+def _replace_pipe_with_file(number: int) -> bool:
     """Replace a pipe with a file of its content, if its writer has finished. Return whether it was replaced.
 
     That is the case with `<(envsubst < a.json)`. A restart can then read it again, and the next command can compare it.

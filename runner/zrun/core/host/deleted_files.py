@@ -30,21 +30,23 @@ class DeletionWatch:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._shared: bool | None = None
-        """Whether the folder is on shared storage. It is determined at the first check, because that may block."""
+        self._is_on_shared_storage: bool | None = None
+        """It is determined at the first check, because that may block."""
         self._checked_at = -math.inf
-        self._hurried_at: float | None = None
-        self._missing = False
+        self._backoff_began_at: float | None = None
+        self._is_path_missing = False
         self._own_log = Path(str(_STDERR.readlink()).removesuffix(" (deleted)")) if _STDERR.is_symlink() else _STDERR
         """The path of stderr. It is read now, because the link follows a folder that is renamed and then deleted."""
 
     def reset_check_interval(self) -> None:
         """Return to frequent checks, because the job has changed its state."""
-        self._hurried_at = None
+        self._backoff_began_at = None
 
     @property
     def due_at(self) -> float:
-        quiet_s = self._checked_at - self._hurried_at if self._shared and self._hurried_at is not None else 0.0
+        quiet_s = 0.0
+        if self._is_on_shared_storage and self._backoff_began_at is not None:
+            quiet_s = self._checked_at - self._backoff_began_at
         return self._checked_at + min(max(CHECK_S, _BACKOFF * quiet_s), SLOWEST_CHECK_S)
 
     def is_due(self, now: float) -> bool:
@@ -55,16 +57,16 @@ class DeletionWatch:
         if not self.is_due(now):
             return False
 
-        was_missing = self._missing
-        self._missing = is_missing(path)
+        was_missing = self._is_path_missing
+        self._is_path_missing = is_missing(path)
         self._checked_at = now
-        if self._shared is None:
-            self._shared = is_network(self._folder)
+        if self._is_on_shared_storage is None:
+            self._is_on_shared_storage = is_network(self._folder)
         # The slowing down begins at the first check after a reset. It begins anew if the path is missing, so that the
         # confirming check follows soon.
-        if self._hurried_at is None or self._missing:
-            self._hurried_at = now
-        return was_missing and self._missing
+        if self._backoff_began_at is None or self._is_path_missing:
+            self._backoff_began_at = now
+        return was_missing and self._is_path_missing
 
     def restore_own_log(self) -> None:
         """If stderr is a deleted file, create it again with its contents, for stdout too if that is the same file."""

@@ -81,8 +81,10 @@ def _skip_final_save(context: EventContext, why: str) -> None:
     """Kill the ranks, which leaves the rest of the time for writing their snapshot (persist.py)."""
     job = context.job
     request = job.pending_stop
+    if job.stage is not Stage.STOPPING or request is None:
+        return
     # Once a node has reached the stop step, the save has begun and is left to finish.
-    if job.stage is not Stage.STOPPING or request is None or any(node.stopped_at is not None for node in members(job)):
+    if any(node.stopped_at is not None for node in members(job)):
         return
     job.pending_stop = replace(request.as_kill(), why=f"{request.why}; {why}")
     context.set_reason(job.pending_stop.why)

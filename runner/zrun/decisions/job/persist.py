@@ -62,7 +62,11 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
 def write_while_waiting(context: EventContext) -> None:
     """Order one write of the snapshot while no attempt can start for lack of nodes."""
     job = context.job
-    if job.policy < Policy.V8 or _current_write(job) is not None or _is_state_refused(job):
+    if job.policy < Policy.V8:
+        return
+    if _current_write(job) is not None:  # an earlier event of this wait has ordered it
+        return
+    if _is_state_refused(job):  # no resume would use the snapshot
         return
     # Write only before a retry. After `zrun resume`, the snapshot may hold steps that the user wants to discard.
     if job.stage is Stage.RETRYING and job.rollback_step is None and (holders := _find_holders(job)):

@@ -169,9 +169,9 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
         return []
 
     resume_steps = claimed_resume_steps(directory)
-    marks = _damage_markers(directory)
+    markers = _damage_markers(directory)
     checkpoints = [
-        _inspect(directory / name, step, resume_steps, marks, tensors=tensors)
+        _inspect(directory / name, step, resume_steps, markers, tensors=tensors)
         for name, step in folders
         if step is not None
     ]
@@ -183,11 +183,11 @@ def _inspect(
     folder: StoragePath,
     step: int,
     claimed: Mapping[int, int | None],
-    marks: dict[int, dict[str, Any]],
+    markers: dict[int, dict[str, Any]],
     *,
     tensors: bool,
 ) -> CheckpointInfo:
-    """Determine a folder's state from its manifest, its files' sizes, the damage `marks` and the claims."""
+    """Determine a folder's state from its manifest, its files' sizes, the damage `markers` and the claims."""
     try:
         manifest = read_outline(folder, tensors=tensors)
         sizes = get_storage(folder).files(folder)
@@ -212,10 +212,10 @@ def _inspect(
                 folder, step, "corrupt", f"{shard.path} has {size} bytes, not {shard.bytes}", manifest
             )
 
-    mark = marks.get(manifest.step, {})
+    marker = markers.get(manifest.step, {})
     # The marker must be about this very save, and not about an earlier one of the same step.
-    if (mark.get("attempt"), mark.get("saved_at")) == (manifest.attempt, manifest.saved_at):
-        return CheckpointInfo(folder, step, "corrupt", str(mark.get("reason")), manifest)
+    if (marker.get("attempt"), marker.get("saved_at")) == (manifest.attempt, manifest.saved_at):
+        return CheckpointInfo(folder, step, "corrupt", str(marker.get("reason")), manifest)
     later_attempt = overtaken_by(manifest.attempt, manifest.step, claimed)
     if later_attempt is not None:
         return CheckpointInfo(
@@ -232,11 +232,11 @@ def _empty_files(folder: StoragePath) -> list[str]:
 
 def _is_unfinished(checkpoint: CheckpointInfo) -> bool:
     """Whether the folder is a save that is written in place, and whose manifest is still missing or empty."""
-    if (
-        checkpoint.manifest is not None
-        or checkpoint.read_error is not None
-        or not parse_in_place_name(checkpoint.path.name)
-    ):
+    if checkpoint.manifest is not None:
+        return False
+    if checkpoint.read_error is not None:  # the manifest may exist, and only be unreadable for now
+        return False
+    if not parse_in_place_name(checkpoint.path.name):  # any other folder gets its name only once it is finished
         return False
     return checkpoint.state == "partial" or not has_manifest(checkpoint.path)
 

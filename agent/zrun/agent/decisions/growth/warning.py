@@ -24,7 +24,7 @@ _WARN_POINTS: Final = 18
 """The fewest points in a window for a warning. With fewer, noise alone may rise from each part to the next."""
 _OVERSHOOT: Final = 3.0
 """Growth that slows down gets a warning only if it is still expected to take this many times its room."""
-_LEAST_COST: Final = 0.75
+_LEAST_ROOM_LOSS: Final = 0.75
 """The room must shrink by this share of the growth. Otherwise the ranks only map pages that exist anyway."""
 
 
@@ -65,7 +65,7 @@ def growth_to_warn_of(history: LimitHistory, total_steps: int, ends_in_s: float)
 
 def _is_convincing(track: Track, trend: Trend) -> bool:
     """Whether the growth has lasted, has really used up room, and has gone on from step to step."""
-    costs_no_room = trend.room_per_s < _LEAST_COST * trend.per_s
+    costs_no_room = trend.room_per_s < _LEAST_ROOM_LOSS * trend.per_s
     is_brief = trend.lasted_s < _WARN_AFTER_S or trend.last_point - trend.first_point < _WARN_POINTS
     return not is_brief and not costs_no_room and spans_steps(track, trend)
 
@@ -80,6 +80,6 @@ def _was_as_high_before(track: Track, trend: Trend) -> bool:
 def _training_left_s(track: Track, trend: Trend, total_steps: int) -> float:
     """Return how long the remaining steps take at the window's pace, or infinity if their number is unknown."""
     step = track.steps[trend.last_point]
-    if total_steps < step:
+    if total_steps < step:  # `total_steps` is 0 if the job's length is unknown
         return float("inf")
     return (total_steps - step) * trend.lasted_s / (step - track.steps[trend.first_point])

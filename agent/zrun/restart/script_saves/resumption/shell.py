@@ -196,7 +196,7 @@ class Resumption:
         if None in file_by_save:
             return None
         newest_first = sorted(filter(None, file_by_save), reverse=True)
-        return self._describe_own_resume(file_by_save[newest_first[0]], newest_first)
+        return self._describe_resume(file_by_save[newest_first[0]], newest_first)
 
     def _find_resume_from_lookalike(self) -> Resume | None:
         """Handle a set-up that has not read the checkpoint that zrun passed, but another file with a similar name.
@@ -204,11 +204,13 @@ class Resumption:
         Return a resume from the passed checkpoint, so that the verifier finds out whether the weights are the same.
         """
         checkpoint = self._handover.passed_checkpoint
-        if checkpoint is None or not self._evidence.has_read_lookalike or self.has_taken_step:
+        if checkpoint is None or not self._evidence.has_read_lookalike:
             return None
-        return self._describe_own_resume(checkpoint.path, [SaveId(checkpoint.attempt, checkpoint.step)])
+        if self.has_taken_step:  # the set-up is over, and training has changed the weights
+            return None
+        return self._describe_resume(checkpoint.path, [SaveId(checkpoint.attempt, checkpoint.step)])
 
-    def _describe_own_resume(self, source: str, save_ids: list[SaveId]) -> Resume:
+    def _describe_resume(self, source: str, save_ids: list[SaveId]) -> Resume:
         by_zrun = self._evidence.is_chosen_by_zrun
         return self._evidence.describe_resume(source, save_ids, by_zrun=by_zrun, after_warm_up=self.may_warm_up)
 

@@ -107,9 +107,8 @@ def prune(
     old_leftovers = [leftover for leftover in leftovers if leftover.age_s >= age_s and not find_added(leftover.path)]
 
     # A dry run reports the planned deletions, and a real run those that have succeeded.
-    deleted_paths = {decision.checkpoint_info.path for decision in decisions if not decision.keep} | {
-        leftover.path for leftover in old_leftovers
-    }
+    deleted_paths = {decision.checkpoint_info.path for decision in decisions if not decision.keep}
+    deleted_paths |= {leftover.path for leftover in old_leftovers}
     errors: dict[StoragePath, str] = {}
     if not dry_run:
         deleted_paths, errors = _delete(directory, decisions, old_leftovers)

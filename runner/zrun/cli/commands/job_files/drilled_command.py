@@ -67,8 +67,11 @@ def split(words: list[str]) -> Words | None:
 
 def _is_job_file(path: Path) -> bool:
     """Whether the path is a job file. That may have any name, so an unknown suffix is judged by the contents."""
-    if path.suffix in (".yaml", ".yml", ".json", ".py", ".sh"):
-        return path.suffix not in (".py", ".sh")
+    if path.suffix in (".yaml", ".yml", ".json"):
+        return True
+    if path.suffix in (".py", ".sh"):
+        return False
+
     # The empty Translation serves only to read the start of the file.
     head = Translation([], Path.cwd(), {}).read_head(path)
     # A job file has a `run:` field. A script with a shebang may have such a line too, as in a here-document.

@@ -242,9 +242,8 @@ def _print_spec(spec: JobSpec, *, as_json: bool) -> None:
 
 def _warn_of_unused_fields(spec: JobSpec, options: LaunchOptions, coordinator: str) -> None:
     allocated_nodes = slurm_job.node_count() if options.backend_name == "slurm" else 0
-    for text in find_unused(
-        spec, _find_way(options.backend_name, options.agent_command_prefix, coordinator), allocated_nodes
-    ):
+    way = _find_way(options.backend_name, options.agent_command_prefix, coordinator)
+    for text in find_unused(spec, way, allocated_nodes):
         console.say(f"zrun: warning: {text}", "yellow")
 
 
@@ -407,7 +406,7 @@ def _follow(
         shown_ranks=options.shown_ranks,
         output_passthrough=Passthrough(options.output_layout) if options.output_layout is not None else None,
         join_watch=join_watch,
-        should_omit_verdict=partial(_gives_way, origin, run),
+        should_omit_verdict=partial(_should_omit_verdict, origin, run),
         preempt_signals=resolve_signals(preempt_signals),
         passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
         srun_task_signals=TaskSignals(backend.node) if spec.is_task else None,
@@ -420,7 +419,7 @@ def _follow(
     ).run()
 
 
-def _gives_way(origin: Origin, run: PreparedRun) -> bool:
+def _should_omit_verdict(origin: Origin, run: PreparedRun) -> bool:
     """Whether to omit this run's verdict, because another run tells the outcome.
 
     - A job file's run has turned out to repeat an older run's training, and that run is resumed instead.

@@ -18,12 +18,13 @@ from zrun.decisions.policy import Policy
 def count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
     """Count a strike against the batch on which the attempt has failed, if that batch can be the cause."""
     failure = incident.verdict.failure if incident.verdict is not None else None
-    if (
-        failure is not None
-        and incident.fault not in {FaultClass.HARDWARE, FaultClass.REFUSAL}
-        and may_blame_data(incident, failure)
-        and failed_in_step(context.job, attempt, failure)
-    ):
+    if failure is None:
+        return
+    if incident.fault in {FaultClass.HARDWARE, FaultClass.REFUSAL}:
+        return  # a broken GPU, or a resume that zrun has refused, says nothing about the data
+
+    # Nor does an outage of the storage, or an error in an evaluation or a save.
+    if may_blame_data(incident, failure) and failed_in_step(context.job, attempt, failure):
         key = strike_key(context.job, failure)
         strikes = context.job.spent.batch_strikes
         strikes[key] = strikes.get(key, 0) + 1
@@ -78,12 +79,9 @@ def clear_data_of_blame(context: EventContext, first: Incident) -> None:
     """Reclassify the incidents of an error that was taken for bad data, and has turned out to be a bug."""
     for incident in context.job.incidents[first.number - 1 :]:
         verdict = incident.verdict
-        # `same_as` is the error's signature. The verdict still has the class from before the data was blamed.
-        if (
-            incident.fault is FaultClass.POISON
-            and verdict
-            and first.verdict
-            and verdict.same_as == first.verdict.same_as
-        ):
+        if incident.fault is not FaultClass.POISON:
+            continue
+        if verdict and first.verdict and verdict.same_as == first.verdict.same_as:  # the errors have one signature
+            # The verdict still has the class from before the data was blamed.
             incident.fault = verdict.fault
             context.update_incident(incident)
