@@ -62,11 +62,11 @@ class _PlainHttp:
         connection = self._take_connection()
         try:
             connection.request(method, quote(self._url.path + target, safe=_UNESCAPED_IN_URL), body, dict(headers))
-            answer = connection.getresponse()
-            text = answer.read().decode(errors="replace")
+            response = connection.getresponse()
+            text = response.read().decode(errors="replace")
         except BaseException as error:
             connection.close()
-            if isinstance(error, ValueError):  # its message would show the token
+            if isinstance(error, ValueError):  # as for a newline in the token, which the original message would show
                 raise TransportError("a header has an invalid character") from None
             if isinstance(error, OSError | HTTPException) and not isinstance(error, TimeoutError):
                 raise TransportError(str(error)) from error
@@ -74,7 +74,7 @@ class _PlainHttp:
 
         self._idle.append(connection)
         return Response(
-            answer.status, answer.reason, {name.lower(): value for name, value in answer.getheaders()}, text
+            response.status, response.reason, {name.lower(): value for name, value in response.getheaders()}, text
         )
 
     def close(self) -> None:
@@ -88,6 +88,7 @@ class _PlainHttp:
         except IndexError:
             pass
         else:
+            # `sock` is None if the last response has ended the connection, as with `Connection: close`.
             if connection.sock is not None and not _is_closed_by_peer(connection.sock):
                 return connection
             connection.close()
@@ -120,14 +121,14 @@ class _Https:
         import httpx2
 
         try:
-            answer = self._client.request(method, target, headers=headers, content=body)
+            response = self._client.request(method, target, headers=headers, content=body)
         except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
             raise NotSentError(str(error)) from error
         except httpx2.TimeoutException as error:
             raise TimeoutError(str(error)) from error
         except httpx2.TransportError as error:
             raise TransportError(str(error)) from error
-        return Response(answer.status_code, answer.reason_phrase, dict(answer.headers), answer.text)
+        return Response(response.status_code, response.reason_phrase, dict(response.headers), response.text)
 
     def close(self) -> None:
         self._client.close()

@@ -69,39 +69,45 @@ class Procedure:
             left_out_from = outcome.left_out_from(outcomes)
             # From a skipped batch on, the runs are meant to differ.
             last_comparable_step = None if left_out_from is None else left_out_from - 1
-            compared = compare(baseline.run_trace, disturbed.run_trace, until=last_comparable_step)
-            restores = compare_restores(baseline.run_trace, disturbed.run_trace)
+            step_comparison = compare(baseline.run_trace, disturbed.run_trace, until=last_comparable_step)
+            restore_check = compare_restores(baseline.run_trace, disturbed.run_trace)
 
-            has_same_steps = disturbed.finished and not compared.differences and left_out_from is None
+            has_same_steps = disturbed.finished and not step_comparison.differences and left_out_from is None
             saved_files: list[SavedFiles] = []
-            files = Check(why_not="the runs differ in their steps")
+            files_check = Check(why_not="the runs differ in their steps")
             if has_same_steps:
                 saved_files = [self._files_of(baseline), self._files_of(disturbed)]
-                files = compare_files(*saved_files)
+                files_check = compare_files(*saved_files)
 
             # `judge` takes the comparison of the baseline with the control, or None while there is no control. In its
             # answer, `resume_difference` is the first difference that it blames on the resume.
             judge = partial(
-                answer.judge_resume, disturbed.run_trace, compared, finished=disturbed.finished, restores=restores
+                answer.judge_resume,
+                disturbed.run_trace,
+                step_comparison,
+                finished=disturbed.finished,
+                restores=restore_check,
             )
-            judgement = judge(None, files=files)
+            judgement = judge(None, files=files_check)
             control = None
             # A wrongly restored state is proof by itself. Any other difference could be chance.
-            if (judgement.resume_difference is not None and not restores.differences) or files.differences:
+            if (judgement.resume_difference is not None and not restore_check.differences) or files_check.differences:
                 self._say("zrun: the runs differ; running without faults again, to see if the script repeats itself")
                 control = self._run(runs.CONTROL, baseline)
                 require_clean_baseline(control)
                 if saved_files:
                     # Compare again, without the files that differ in the control too.
-                    files = compare_files(saved_files[0], saved_files[1], self._files_of(control))
-                judgement = judge(compare(baseline.run_trace, control.run_trace), files=files)
+                    files_check = compare_files(saved_files[0], saved_files[1], self._files_of(control))
+                judgement = judge(compare(baseline.run_trace, control.run_trace), files=files_check)
 
-        problems = outcome.problems(baseline, disturbed, outcomes, compared)
+        problems = outcome.problems(baseline, disturbed, outcomes, step_comparison)
         problems += [
             f"not restored at step {difference.step} on rank {difference.rank}: the {difference.name}"
-            for difference in restores.differences[:_SHOWN_DIFFERENCES]
+            for difference in restore_check.differences[:_SHOWN_DIFFERENCES]
         ]
-        problems += [f"the saved files differ: {difference}" for difference in files.differences[:_SHOWN_DIFFERENCES]]
+        problems += [
+            f"the saved files differ: {difference}" for difference in files_check.differences[:_SHOWN_DIFFERENCES]
+        ]
         if judgement.resume is answer.Resume.STARTED_OVER and not baseline.run_trace.uses_session:
             problems.append(f"the job did not resume: each restart began again at step {baseline.run_trace.start}")
 
@@ -110,14 +116,14 @@ class Procedure:
             baseline_run=baseline,
             disturbed=disturbed,
             outcomes=outcomes,
-            step_comparison=compared,
+            step_comparison=step_comparison,
             problems=problems,
             overrides=overrides,
             left_out_from=left_out_from,
             answer=judgement,
             control_run=control,
-            restore_check=restores,
-            saved_files_check=files,
+            restore_check=restore_check,
+            saved_files_check=files_check,
         )
 
     def _files_of(self, run: RunResult) -> SavedFiles:
@@ -157,22 +163,22 @@ class Procedure:
 
         If only the script saves, the faults follow its first save, or there would be nothing to resume from.
         """
-        traced = baseline.run_trace
-        after_step = traced.start - 1
-        if not (traced.uses_session or traced.uses_framework):
-            after_step = min((step for step in _saved_steps(baseline) if step < traced.last_step), default=after_step)
+        trace = baseline.run_trace
+        after_step = trace.start - 1
+        if not (trace.uses_session or trace.uses_framework):
+            after_step = min((step for step in _saved_steps(baseline) if step < trace.last_step), default=after_step)
 
-        schedule = faults.schedule_faults(requested_faults, traced.world_size, traced.last_step, after_step)
+        schedule = faults.schedule_faults(requested_faults, trace.world_size, trace.last_step, after_step)
         for fault in schedule:
             self._say(f"zrun: fault: {fault}")
         return schedule
 
     def _overrides(self, schedule: Sequence[faults.ScheduledFault], baseline: RunResult) -> list[str]:
         """Return the `--set` options that the disturbed run needs, such as more frequent snapshots."""
-        traced = baseline.run_trace
+        trace = baseline.run_trace
         spec = self._request.spec
-        snapshots_are_rare = (traced.uses_session or traced.uses_framework) and spec.checkpoint.memory_every == "auto"
-        return faults.overrides(schedule, spec.watchdog.patience_s, traced.start if snapshots_are_rare else None)
+        snapshots_are_rare = (trace.uses_session or trace.uses_framework) and spec.checkpoint.memory_every == "auto"
+        return faults.overrides(schedule, spec.watchdog.patience_s, trace.start if snapshots_are_rare else None)
 
 
 def _saved_steps(result: RunResult) -> list[int]:

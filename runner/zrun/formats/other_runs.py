@@ -33,7 +33,9 @@ class OtherRun:
 
 def offer(folder: RunFolder, runs: Sequence[OtherRun]) -> None:
     if runs:
-        with suppress(OSError):  # the launch has said how to continue those runs
+        # Without the file, the new run does not give way. The launch has already told the user how to continue the
+        # earlier runs.
+        with suppress(OSError):
             write_text(folder.root / _OFFER, json.dumps([asdict(run) for run in runs]))
 
 

@@ -3,8 +3,8 @@
 Every pod runs an agent. Pod 0 also submits the job and exits with its result; see cli/launcher/kubernetes.py.
 Kubernetes only replaces pods, and zrun decides on restarts. The coordinator, volume and token are in deploy/kubernetes.
 
-`flags` are the OPTIONS that the user has given after `--`. `request.spec` is zrun's job, and `request.forwarded_options` has the
-options that are passed on to `zrun launch`, such as --set.
+`flags` are the OPTIONS that the user has given after `--`, such as {"--queue": "gpu"}. `request.spec` is zrun's job.
+`request.forwarded_options`, such as --set, are passed on to `zrun launch`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -121,7 +121,7 @@ def launch_options(request: RenderRequest, flags: dict[str, str]) -> list[str]:
         lacks_value = previous_word == "-e" and "=" not in word
         words.append(f"{word}={spec.env[word]}" if lacks_value else word)
 
-    if spec.python and "/" in spec.python:
+    if spec.python and "/" in spec.python:  # a path such as `.venv/bin/python`; a bare `python3` needs no mapping
         words += ["--set", f"python={path_in_image(request, flags, spec.python)}"]
     words += ["--set", f"workdir={path_in_image(request, flags, spec.workdir)}"]
     return words

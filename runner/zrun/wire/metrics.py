@@ -19,7 +19,9 @@ from zrun.formats.metrics.points import Point
 
 MAX_NAME_LENGTH: Final = 100
 ALL_CHARTED_NODES: Final = 16
-"""Up to this many nodes all send chart data. Of more, only the first does, and the last, which has a pipeline's loss.
+"""In a job of up to this many nodes, all send chart data.
+
+In a larger one, only the first and the last do. The last is needed because it has a pipeline's loss.
 """
 
 

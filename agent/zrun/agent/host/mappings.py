@@ -39,15 +39,15 @@ def read_maps(pid: int) -> bytes:
 
 
 def summarize(maps: bytes) -> Mappings:
-    snapshots = 0
-    shm = 0
+    snapshot_bytes = 0
+    shm_bytes = 0
     for start, end, path in _SHARED.findall(maps):
         size = int(end, 16) - int(start, 16)
         if _SNAPSHOT in path:
-            snapshots += size
+            snapshot_bytes += size
         elif path.startswith(b"/dev/shm/"):
-            shm += size
-    return Mappings(maps.count(b"\n"), snapshots, shm)
+            shm_bytes += size
+    return Mappings(maps.count(b"\n"), snapshot_bytes, shm_bytes)
 
 
 def inherited_share(pid: int, maps: bytes) -> float | None:
@@ -56,13 +56,13 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
     It examines one window of pages at every multiple of `stride`, which gives at most about _WINDOWS windows. With 4
     KiB pages, 100 GiB have 409,600 windows, of which every 1,025th is read.
     """
-    window = _WINDOW_PAGES * mmap.PAGESIZE
+    window_bytes = _WINDOW_PAGES * mmap.PAGESIZE
     ranges = [(int(start, 16), int(end, 16)) for start, end in _PRIVATE.findall(maps)]
-    windows = sum(end - start for start, end in ranges) // window
+    window_count = sum(end - start for start, end in ranges) // window_bytes
     # The stride is a power of two, so the same addresses are sampled while the process grows, until its size doubles.
     # It is then made odd, so that the samples do not always hit the start of the allocator's aligned arenas.
-    power_of_two = 1 << (windows // _WINDOWS).bit_length()
-    stride = window * (power_of_two | 1)
+    power_of_two = 1 << (window_count // _WINDOWS).bit_length()
+    stride = window_bytes * (power_of_two | 1)
 
     flags = bytearray()
     try:
@@ -71,7 +71,7 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
                 for address in range(start - start % stride, end, stride):
                     # Read only the part of the window that lies inside this mapping.
                     first = max(start, address) // mmap.PAGESIZE
-                    pages = min(end, address + window) // mmap.PAGESIZE - first
+                    pages = min(end, address + window_bytes) // mmap.PAGESIZE - first
                     if pages > 0:
                         entries = os.pread(file.fileno(), pages * _ENTRY_BYTES, first * _ENTRY_BYTES)
                         # Each page has one little-endian entry, so its top byte comes last.
@@ -79,6 +79,6 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
     except OSError:
         return None
 
-    shared = flags.count(_SHARED_PAGE)
-    present = shared + flags.count(_OWN_PAGE)
-    return shared / present if present else None
+    inherited = flags.count(_SHARED_PAGE)
+    present = inherited + flags.count(_OWN_PAGE)
+    return inherited / present if present else None

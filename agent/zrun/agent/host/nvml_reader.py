@@ -61,7 +61,7 @@ _THROTTLE_REASONS: Final = {
 """The first that applies is reported."""
 _USUAL_REASONS: Final = nvml.nvmlClocksEventReasonSwPowerCap | nvml.nvmlClocksEventReasonApplicationsClocksSetting
 _LOW_CLOCK: Final = 0.75
-"""Healthy GPUs run into their power limit too, so the usual reasons count only below this share of the top clock."""
+"""Healthy GPUs have those two reasons too, so they count only below this share of the top clock."""
 ERROR_MEMORY_S: Final = 600.0
 """How long an Xid or a new ECC error counts. Lasting damage also shows in the other checks."""
 _EVENT_POLL_S: Final = 0.2
@@ -120,7 +120,7 @@ class GpuReader:
                     self._record_error(index, f"Xid {event.eventData} ({HARDWARE_XIDS[event.eventData]})")
                     may_have_fault = True
                 elif event.eventData in _NVLINK5_XIDS or event.eventData == _RECOVERY_CHANGED_XID:
-                    may_have_fault = True  # the next reading has the driver's request
+                    may_have_fault = True  # `_find_problem` will see whether the driver requests a recovery
         return may_have_fault
 
     def read(self) -> list[list[Any]]:
@@ -142,8 +142,8 @@ class GpuReader:
             memory = _query(nvml.nvmlDeviceGetMemoryInfo, handle)
             problem = self._find_problem(index, handle)
         except nvml.NVMLError as error:
-            lost = error.value in (*_DEVICE_LOST, nvml.NVML_ERROR_UNKNOWN)
-            return [index, None, 0, 0, str(error) if lost else ""]
+            is_lost = error.value in (*_DEVICE_LOST, nvml.NVML_ERROR_UNKNOWN)
+            return [index, None, 0, 0, str(error) if is_lost else ""]
         used, total = (memory.used, memory.total) if memory else (0, 0)
         return [index, rates.gpu / 100 if rates else None, used, total, problem]
 
@@ -171,19 +171,20 @@ class GpuReader:
 
 def _find_throttling(handle: Any) -> str:
     """Return why the driver has lowered the GPU's clock, or "" if it has not."""
-    reasons = _query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)
-    if reasons is None:  # drivers before 535 have the query only under its old name
-        reasons = _query(nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle) or 0
+    reason_bits = _query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)
+    if reason_bits is None:  # drivers before 535 have the query only under its old name
+        reason_bits = _query(nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle) or 0
 
     clock = _query(nvml.nvmlDeviceGetClockInfo, handle, nvml.NVML_CLOCK_SM)
     top_clock = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
     if not (clock and top_clock and clock < _LOW_CLOCK * top_clock):
-        reasons &= ~_USUAL_REASONS
-    reason = next((name for bit, name in _THROTTLE_REASONS.items() if reasons & bit), "")
+        reason_bits &= ~_USUAL_REASONS
+    reason = next((name for bit, name in _THROTTLE_REASONS.items() if reason_bits & bit), "")
     return f"{reason}, {clock} of {top_clock} MHz" if reason and clock and top_clock else reason
 
 
 def _is_visible(index: int) -> bool:
+    """Whether CUDA_VISIBLE_DEVICES is unset, or names the GPU by its index or the start of its UUID (`GPU-8f6d`)."""
     selection = env.snapshot().get(VISIBLE_DEVICES)
     entries = [entry.strip() for entry in (selection or "").split(",")]
     if selection is None or str(index) in entries:
@@ -206,7 +207,7 @@ def main() -> None:
     while True:
         stdin_is_readable = select.select([0], [], [], _EVENT_POLL_S)[0]
         if stdin_is_readable and not os.read(0, 4096):
-            return
+            return  # stdin has closed
         if reader.poll_events() or stdin_is_readable:
             print(json.dumps({"gpus": reader.read(), "throttled": reader.read_throttling()}), flush=True)
 

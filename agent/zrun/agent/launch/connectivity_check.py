@@ -24,9 +24,10 @@ _MAX_PEERS: Final = 32
 async def check_peers(plan: LaunchPlan, lease_s: float) -> tuple[str, list[str]]:
     """Return an error message and the unreachable nodes; both are empty if every node accepts connections."""
     within_s = max(TIMEOUT_S, _LEASES * lease_s)
-    others = [peer for peer in _select_peers(plan) if peer.port]
-    errors = await asyncio.gather(*(_try_connect(peer, within_s) for peer in others))
-    problems = [f"node {peer.node} at {peer.address} ({why})" for peer, why in zip(others, errors, strict=True) if why]
+    # A peer with port 0 has no server to connect to, and so goes unchecked.
+    peers = [peer for peer in _select_peers(plan) if peer.port]
+    errors = await asyncio.gather(*(_try_connect(peer, within_s) for peer in peers))
+    problems = [f"node {peer.node} at {peer.address} ({why})" for peer, why in zip(peers, errors, strict=True) if why]
     if not problems:
         return "", []
 
@@ -34,10 +35,11 @@ async def check_peers(plan: LaunchPlan, lease_s: float) -> tuple[str, list[str]]
         f"no connection to {format_list(problems, 3)} within {within_s:.0f} s; open all TCP ports between the "
         f"job's nodes in the firewall, or select another network with placement.interface"
     )
-    return message, [peer.node for peer, why in zip(others, errors, strict=True) if why]
+    return message, [peer.node for peer, why in zip(peers, errors, strict=True) if why]
 
 
 def _select_peers(plan: LaunchPlan) -> list[Peer]:
+    """Return the first node, and those that follow this one in a ring. Node 90 of 100 gets 91 to 99, and 0 to 22."""
     node_rank = plan.node_rank
     following = [*plan.peers[node_rank + 1 :], *plan.peers[:node_rank]][:_MAX_PEERS]
     first = plan.peers[:1] if node_rank else []
@@ -57,6 +59,7 @@ async def _try_connect(peer: Peer, within_s: float) -> str:
     except TimeoutError:
         return "no response"
     except OSError as error:
+        # A failed name lookup has a negative number, which `strerror` does not know.
         return (os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)).lower()
     return ""
 

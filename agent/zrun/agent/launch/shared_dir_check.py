@@ -36,6 +36,7 @@ async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, enviro
     """Check the job's checkpoint directory or object store. Return an error message, or an empty string."""
     place = parse_location(spec.checkpoint.dir, paths.folder.root)
     if not isinstance(place, ObjectPath):
+        # The first node cannot see this node's run directory, and the checkpoints are inside it.
         if env.UNSHARED_RUN_DIR in environment and place.is_relative_to(paths.folder.root):
             return ""  # the ranks keep their checkpoints on the first node (state/first_node.py)
         return await check_directory(place, paths.job, plan)
@@ -93,6 +94,7 @@ def marker_name(job: str, plan: LaunchPlan) -> str:
 def _write_marker(directory: Path, name: str) -> str:
     try:
         make_shared_folder(directory / CONTROL)
+        # Remove the markers of earlier attempts.
         for old in (directory / CONTROL).glob(f"{SIGN}*"):
             old.unlink(missing_ok=True)
         create_exclusive(directory / CONTROL / name, b"", mode=FILE_MODE)

@@ -1,4 +1,7 @@
-"""What splitter.py makes of a block of output: the JSON lines for the log, the warnings, and the last messages."""
+"""What splitter.py makes of a block of output: the JSON lines for the log, the warnings, and the last messages.
+
+Within a block, a *chunk* is a run of lines that were encoded together. Other lines are encoded one by one.
+"""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -31,7 +34,7 @@ class ConvertedBlock:
     """Each part holds complete JSON lines."""
     alerts: list[Alert] = field(default_factory=list)
     texts: list[str | list[str]] = field(default_factory=list)
-    """All messages. A chunk adds one string of newline-terminated lines, and a single line adds a list."""
+    r"""All messages, such as ["a\nb\n", ["c"]]. A chunk adds a string, and a single line adds a list."""
     newest: float = 0.0
     """The Unix time of the latest line."""
 
@@ -58,11 +61,11 @@ class ConvertedBlock:
 
         if isinstance(chunk.levels, str):
             count = chunk.text.count("\n")
-            texts = chunk.text.split("\n", MAX_ALERT_LINES)
-            self.alerts.append(Alert(self.newest, chunk.levels, texts[: min(count, MAX_ALERT_LINES)], count))
+            messages = chunk.text.split("\n", MAX_ALERT_LINES)
+            self.alerts.append(Alert(self.newest, chunk.levels, messages[: min(count, MAX_ALERT_LINES)], count))
             return
 
-        texts = chunk.text[:-1].split("\n")
+        messages = chunk.text[:-1].split("\n")
         for level in sorted(ALERT_LEVELS.intersection(chunk.levels)):
-            alert_texts = [text for text, line_level in zip(texts, chunk.levels, strict=True) if line_level == level]
+            alert_texts = [text for text, line_level in zip(messages, chunk.levels, strict=True) if line_level == level]
             self.alerts.append(Alert(self.newest, level, alert_texts[:MAX_ALERT_LINES], len(alert_texts)))

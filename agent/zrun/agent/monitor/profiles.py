@@ -67,22 +67,22 @@ class Profiles:
             if answer["state"] != "done":
                 return replace(profile, state="refused" if answer["state"] == "refused" else "failed", why=why)
 
-            copy = into / f"rank-{rank}.json"
-            summary = await _summarize(trace, copy)
+            trace_copy = into / f"rank-{rank}.json"
+            summary = await _summarize(trace, trace_copy)
             return replace(
                 profile,
                 state="done" if summary.copied else "failed",
                 why="; ".join(filter(None, (why, summary.why))),
                 steps=answer["steps"],
                 seconds=answer["seconds"],
-                trace=str(copy) if summary.copied else "",
+                trace=str(trace_copy) if summary.copied else "",
                 operators=summary.operators,
                 kernels=summary.kernels,
             )
         finally:
             self._recording_ranks.discard(rank)
             if is_alive():
-                # Request 0 withdraws the request.
+                # The value 0 withdraws the request.
                 self._ask(rank, 0)
             with contextlib.suppress(OSError):
                 trace.unlink()

@@ -30,29 +30,29 @@ class Spawned:
     def __init__(
         self, command: Command, stdin: int, *, inherit: Sequence[int] = (), prepare: Callable[[], None] | None = None
     ) -> None:
-        self._errors, writing = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._errors, error_pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self.pid = os.fork()
             if self.pid == 0:
-                _run_child(command, stdin, inherit, prepare, writing)
+                _run_child(command, stdin, inherit, prepare, error_pipe)
         except OSError:
             os.close(self._errors)
             raise
         finally:
-            os.close(writing)
+            os.close(error_pipe)
 
     def close(self) -> OSError | None:
         """Return the error that has kept the program from starting, if any."""
         try:
             return OSError(*json.loads(os.read(self._errors, _LONGEST_ERROR)))
-        except (BlockingIOError, ValueError):
+        except (BlockingIOError, ValueError):  # the pipe is empty: the child is still starting, or its exec has worked
             return None
         finally:
             os.close(self._errors)
 
 
 def _run_child(
-    command: Command, stdin: int, inherit: Sequence[int], prepare: Callable[[], None] | None, errors: int
+    command: Command, stdin: int, inherit: Sequence[int], prepare: Callable[[], None] | None, error_pipe: int
 ) -> NoReturn:
     try:
         os.setsid()
@@ -62,7 +62,9 @@ def _run_child(
             prepare()
 
         os.dup2(stdin if stdin >= 0 else os.open(os.devnull, os.O_RDWR), 0)
-        _close_all_but(errors, *inherit)  # first, so that a stalled child holds none of the shim's sockets and locks
+        _close_all_but(
+            error_pipe, *inherit
+        )  # first, so that a stalled child holds none of the shim's sockets and locks
         for descriptor in inherit:
             os.set_inheritable(descriptor, True)
         log = open_append(Path(command["log"]))
@@ -72,9 +74,9 @@ def _run_child(
         os.chdir(command["cwd"])
         _execute(command["argv"], command["env"])
     except OSError as error:
-        os.write(errors, json.dumps([error.errno, error.strerror, error.filename], default=str).encode())
+        os.write(error_pipe, json.dumps([error.errno, error.strerror, error.filename], default=str).encode())
     except ValueError as error:  # a null byte in an argument or variable
-        os.write(errors, json.dumps([0, str(error)]).encode())
+        os.write(error_pipe, json.dumps([0, str(error)]).encode())
     finally:
         os._exit(_NOT_EXECUTED)
 
@@ -83,6 +85,7 @@ def _execute(argv: Sequence[str], env: dict[str, str]) -> None:
     try:
         os.execvpe(argv[0], list(argv), env)  # noqa: S606 - the job's own command
     except OSError as error:
+        # Name the program as the user gave it, and not by a path that the search through PATH has tried.
         raise OSError(error.errno, error.strerror, argv[0]) from None
 
 

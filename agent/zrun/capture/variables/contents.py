@@ -55,20 +55,20 @@ class Contents:
         try:
             digest = self._digest(entry.path, value)
         except bulk.NotDataError:
-            digest = None
+            digest = None  # it holds more than plain data, so it has no digest and must be saved
         if digest is None and bulk.estimate_walk_cost(value) > _MAX_WEIGHT:
             raise refuse_value(entry.path, "is too large to save, and training may change it")
         return digest
 
     def _digest(self, path: str, value: Any) -> str | None:
         """Return the digest of a large value that equals its baseline, or None if the value must be saved."""
-        large = self._history.large_value_digests
+        baseline_digests = self._history.large_value_digests
         if self._history.has_baseline:
-            return None if self.is_in_loop_variables else large.if_unchanged(path, value)
+            return None if self.is_in_loop_variables else baseline_digests.if_unchanged(path, value)
 
         # This walk is the baseline. Its graph is never stored, so an empty digest will do.
         if not self.is_in_loop_variables:
-            large.begin(path, value)
+            baseline_digests.begin(path, value)
         return ""
 
     def content_of(self, entry: Found, view: View, index: int) -> Any:
@@ -123,7 +123,7 @@ class Contents:
         if len(tensors) >= _MAX_TENSORS:
             raise refuse_value(path, "is one of too many tensors to save")
         name = f"{crc32(path.encode(errors='replace')):08x}-{data.numel()}"
-        while name in tensors:
+        while name in tensors:  # two paths may have the same CRC
             name += "+"
         tensors[name] = data
         return name

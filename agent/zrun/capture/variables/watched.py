@@ -23,11 +23,10 @@ class Watched(NamedTuple):
     name: str
     is_variable: bool
     is_assigned_by_loop: bool
-    """It is a variable that the training loops assign."""
 
 
 class WatchedValues(Walker):
-    """Collects the fingerprints of one survey. It uses only the Walker's `fingerprint`, and walks nothing.
+    """Collects the fingerprints during one walk over the script's variables. Of Walker, it uses only `fingerprint`.
 
     `names` are those in the loops' headers, and `held` has the ids of the models, the optimizers and their tensors.
     """

@@ -50,9 +50,10 @@ def _contains_tensors(value: Any) -> bool:
 def _fingerprint_models(trainer: Any) -> dict[str, Any]:
     models = second_models(trainer)
     for name, callback in by_class(trainer.callback_handler.callbacks).items():
-        attributes = getattr(callback, "__dict__", {}).items()
-        models |= {f"{name}.{key}": value for key, value in attributes if isinstance(value, nn.Module)}
+        callback_attributes = getattr(callback, "__dict__", {}).items()
+        models |= {f"{name}.{key}": value for key, value in callback_attributes if isinstance(value, nn.Module)}
 
+    # A further model may share parameters with the trained one. Those are in the checkpoint, so their changes are fine.
     trained = set(map(id, trainer.model.parameters()))
     return {
         name: _sampled_checksum(parameter for parameter in model.parameters() if id(parameter) not in trained)

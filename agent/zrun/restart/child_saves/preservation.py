@@ -35,7 +35,7 @@ class ChildPreserver:
         return {path: file for path, file in history.existing_saved_files(entries).items() if file.attempt < attempt}
 
     def preserve(self, path: Path, *, in_place: bool) -> None:
-        """Back up `path`, once, if it is such a file. `in_place` means that the child is about to write into it."""
+        """Back up `path`, once, if it is among `_unloaded_files`. With `in_place`, the child will write into it."""
         self.is_busy = True
         try:
             file = self._unloaded_files.pop(path, None)

@@ -32,7 +32,11 @@ class AttributeSurvey(Fingerprinter):
     _rules: Attributes
 
     def __init__(self, rules: Attributes, is_late: Callable[[str, Any], bool] = lambda _path, _value: False) -> None:
-        """Do the walk. `is_late` says whether training has created an object, so that a restarted script lacks it."""
+        """Do the walk.
+
+        An object `is_late` if training has created it, like a meter that a callback makes at its first step. A
+        restarted script lacks such an object.
+        """
         rules.forget_addresses()
         super().__init__(rules)
         self.owners: dict[str, Found] = {}
@@ -53,7 +57,8 @@ class AttributeSurvey(Fingerprinter):
             return list(container.named_children()) or None
         if not isinstance(container, (list, tuple, dict, deque)) or not _may_hold_objects(container):
             return None
-        # The entry's `budget` is the number of values that the walk may still visit below it.
+        # The entry's `budget` is the number of values that the walk may still visit below it. In a longer container,
+        # no owner is found, and so the attributes of its items are not listed.
         return items_of(container) if len(container) <= min(entry.budget, self.max_items) else []
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:
@@ -117,6 +122,7 @@ def _may_hold_objects(container: Any) -> bool:
         return True
     probe = Walker()
     values = [item for _, item in probe.sample(container, _PROBED_ITEMS)]
+    # Descend level by level, so that an object in a nested row such as `{"meters": [Meter()]}` is found too.
     for _ in range(_PROBED_LEVELS):
         if any(is_walkable(member) and not isinstance(member, CONTAINERS) for member in values):
             return True

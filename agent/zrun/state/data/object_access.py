@@ -56,9 +56,10 @@ def _slots_of(kind: type) -> dict[str, Any]:
         for name in declared:
             # Python mangles a private name: the slot `__size` of the class `Box` is stored as `_Box__size`.
             is_private = name.startswith("__") and not name.endswith("__")
-            stored = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
-            if type(vars(base).get(stored)).__name__ == "member_descriptor":
-                slots.setdefault(stored, vars(base)[stored])
+            stored_name = f"_{base.__name__.lstrip('_')}{name}" if is_private else name
+            # `__slots__` may also list `__dict__` or `__weakref__`, which are no real slots.
+            if type(vars(base).get(stored_name)).__name__ == "member_descriptor":
+                slots.setdefault(stored_name, vars(base)[stored_name])
     return slots
 
 
@@ -97,7 +98,7 @@ def _bound_to(function: FunctionType) -> dict[str, Any]:
 
 
 def items_of(container: Any, count: int | None = None) -> list[tuple[Any, Any]]:
-    """Return the first keys and items of a container, or none if it cannot be read. Without keys, they are numbered."""
+    """Return a container's first `count` (key, item) pairs, or [] if it cannot be read. A list's keys are indices."""
     # The container is first copied to a flat list. Making pairs would start the garbage collector, whose finalizers
     # let other threads run in the middle of the iteration.
     if not isinstance(container, Mapping):

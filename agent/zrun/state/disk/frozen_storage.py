@@ -32,7 +32,7 @@ class FrozenStorage:
 
     def __init__(self, train_state: TrainState, comparison: FileComparison, store: Path | None) -> None:
         self.writer: FrozenWriter | None = None
-        """Writes in the background. `paths_by_content_id` has the paths by content id, and `failure_reason` any reason for giving up."""
+        """Writes in the background. It is None until `open`, and gives up once it has a `failure_reason`."""
         self._train_state = train_state
         self._comparison = comparison
         self._store = store
@@ -77,11 +77,11 @@ class FrozenStorage:
         if writer is None or not writer.is_idle or not (keys := self.unstored_keys()):
             return
         try:
-            live = self._pair_with_tensors(keys)
-            unfrozen = {self._comparison.shards[key] for key in keys} - {shard for shard, _ in live}
+            still_frozen = self._pair_with_tensors(keys)
+            unfrozen = {self._comparison.shards[key] for key in keys} - {shard for shard, _ in still_frozen}
             self._changed |= unfrozen
             # The writer takes as many as fit in a batch, and returns those that no longer match their checksums.
-            modified = writer.write_batch(live)
+            modified = writer.write_batch(still_frozen)
             self._changed.update(modified)
         except (CheckpointError, MemoryError, RuntimeError) as error:
             writer.failure_reason = f"{type(error).__name__}: {error}"

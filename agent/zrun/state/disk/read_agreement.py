@@ -42,7 +42,7 @@ class ReadAgreement:
         self._consensus = consensus
 
     def agree(self, failure: str | None, error_number: int) -> ReadOutcome:
-        """Combine the failure reasons and transient error numbers of all ranks."""
+        """Combine the failure reasons and error numbers of all ranks. A rank that has succeeded gives None and 0."""
         outcomes = self._consensus.gather([failure, error_number])
         reasons = "; ".join(f"rank {rank}: {text}" for rank, (text, _) in enumerate(outcomes) if text is not None)
         return ReadOutcome(reasons or None, {int(number) for _, number in outcomes} - {0})
@@ -64,7 +64,7 @@ class ReadAgreement:
             reason, errnos = read()
         except FrozenMissingError:
             # A checkpoint may omit frozen weights, which are then looked for in other files. That search skips a file
-            # that it cannot read, so a passing storage error looks like missing weights.
+            # that it cannot read, so a transient storage error looks like missing weights.
             time.sleep(reads.PAUSE_S)
             reason, errnos = read()
         for retry in range(_MISSING_RETRIES):

@@ -54,19 +54,20 @@ class LoaderCursor:
         self._followed = None if follower is None else follower.follow(base)
         """What the loader's workers have reported, such as how long each was busy."""
 
-        reads = dispatch.reads_per_batch(loader, base)
-        self.reads_per_batch = 1 if reads is None else reads
-        """Batches of `base_loader`, which positions count, for each batch of the framework.
+        known_reads_per_batch = dispatch.reads_per_batch(loader, base)
+        self.reads_per_batch = 1 if known_reads_per_batch is None else known_reads_per_batch
+        """How many batches of `base_loader` make one batch of the framework. Positions count the former.
 
         This is normally 1. Under Accelerate's *dispatcher*, rank 0 reads for all: on 4 ranks, it may be 4 there, and is
         0 on the others.
         """
         self.rank_reads = self.reads_per_batch > 0
+        """Whether this rank reads from the loader at all."""
         self._is_dispatched = dispatch.is_dispatcher(loader)
 
         self.source = choose_source(base)
         """Takes and loads the marks, in this process or in the workers. If it cannot, its `obstacle` says why."""
-        if reads is None and not self.source.obstacle:
+        if known_reads_per_batch is None and not self.source.obstacle:
             # The batches of an unknown wrapper cannot be converted to positions. A plain Source takes no marks.
             self.source = Source(base, f"the loader is wrapped in {type(loader).__name__}")
 
@@ -100,25 +101,26 @@ class LoaderCursor:
             self.track.read_s = mark.read_s
 
         # A dispatcher fills up a short last batch with the first samples of the pass, which a seek would skip.
-        # So a pass that starts at position 0 collects one sample for each rank. `Padding(0)` collects none.
+        # So a pass that starts at position 0 collects one sample for each rank. `Padding(0)` collects none: with
+        # `drop_last` there is no short batch, and with an obstacle there will be no seek.
         ranks = current_rank().world_size
         is_padded = self._is_dispatched and ranks > 1 and not (self.base_loader.drop_last or self.track.obstacle)
         self._padding = dispatch.Padding(ranks if is_padded and not self.track.position else 0)
         self._timer = RereadTimer(self.track.read_s, self.worker_count, self._followed)
         return self.track
 
-    def read(self, track: Track, batches: Iterator[Any]) -> Any:
-        """Return the next of the `batches`, and record it unless a newer pass has replaced this `track`."""
+    def read(self, track: Track, iterator: Iterator[Any]) -> Any:
+        """Return the iterator's next batch, and record it unless a newer pass has replaced this `track`."""
         if track is not self.track or self._guard.disabled:
-            return next(batches)
+            return next(iterator)
         with self._guard:
-            self.source.before_read(track, batches)
+            self.source.before_read(track, iterator)
 
         # Another hook may compute the batch's digest during the read, and leave it in `last_digest` for reuse.
         last_digest.clear()
         began_at = time.monotonic()
         try:
-            batch = next(batches)
+            batch = next(iterator)
         except StopIteration:
             raise
         except Exception:
@@ -127,8 +129,8 @@ class LoaderCursor:
 
         with self._guard:
             track.read_s = self._timer.add_read(began_at, time.monotonic())
-            digest = None if track.obstacle else _digest_of(batch, batches)
-            self.source.after_read(track, batches, digest)
+            digest = None if track.obstacle else _digest_of(batch, iterator)
+            self.source.after_read(track, iterator, digest)
             # The samples for the padding come from the reads that make up the framework's first batch.
             if self._padding.missing_rows and track.position < self.reads_per_batch:
                 self._padding.add(batch)
@@ -213,7 +215,7 @@ class LoaderCursor:
         self.track.first_digests = list(saved["first_digests"])
         self.track.origin = saved["origin"] and Mark(**saved["origin"])
 
-        if saved["ranks"] == current_rank().world_size:
+        if saved["ranks"] == current_rank().world_size:  # the saved padding has one sample for each rank
             # A dispatcher keeps the first samples that it gets, to pad the epoch's last batch. So it is served
             # the epoch's true first samples, in the place of batches that the resume drops anyway.
             self._padding = dispatch.Padding(packed=saved["padding"])
@@ -232,12 +234,12 @@ class LoaderCursor:
         self.open_at(Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}]))
 
 
-def _digest_of(batch: Any, batches: Iterator[Any]) -> int | None:
+def _digest_of(batch: Any, iterator: Iterator[Any]) -> int | None:
     """Return a batch's digest, from `last_digest` if it was just computed for the batch's id.
 
     That is safe only with torch's own iterator, because another may have changed the batch since.
     """
-    if type(batches).__module__ == DataLoader.__module__ and id(batch) in last_digest:
+    if type(iterator).__module__ == DataLoader.__module__ and id(batch) in last_digest:
         return last_digest[id(batch)]
     return host_digest(batch)
 
@@ -271,10 +273,10 @@ class _Counters:
 class _Batches:
     """Stands in for a loader's iterator. Only the framework keeps it, so workers end when they otherwise would."""
 
-    def __init__(self, cursor: LoaderCursor, track: Track, batches: Iterator[Any]) -> None:
+    def __init__(self, cursor: LoaderCursor, track: Track, iterator: Iterator[Any]) -> None:
         self._cursor = cursor
         self._track = track
-        self._batches: Any = batches
+        self._batches: Any = iterator
         self.substitutes: list[Any] = []
         """These take the place of the next batches."""
 
@@ -289,7 +291,7 @@ class _Batches:
         return len(self._batches)
 
     def __bool__(self) -> bool:
-        return True
+        return True  # otherwise Python would call `__len__`, which raises for a stream without a length
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batches, name)

@@ -24,13 +24,19 @@ from zrun.watch.objects.global_states import preserve_states
 class InProcess(Source):
     """Marks and seeks through the state_dict() of `owner`: the loader itself, or a stream that is read without workers.
 
-    Each pass over the data starts with `begin`, or with `open` for a seek. It calls `before_read` and `after_read`
-    around every batch, and then `end_pass`. Its `track` counts the batches, says when a mark is due, and keeps them.
+    A *pass* is one iteration over the data. Its `track` counts the batches, says when a mark is due, and keeps the
+    marks. After a resume, the calls come in this order:
+
+        open                      seeks: it backs up the owner, and loads a mark
+        before_read, after_read   around every batch; the first `before_read` restores the mark's generators
+        end_pass                  keeps the seek from affecting later passes, for which it may stop persistent workers
+        begin                     starts the next pass, like any pass without a seek
     """
 
     def __init__(self, loader: Any, owner: Any) -> None:
         super().__init__(loader)
         self.has_own_state = owner is loader
+        """Whether the state_dict() is the loader's own, as with a StatefulDataLoader, and not its stream's."""
         self._owner = owner
         self._limit_mib = stream_state.LOADER_MIB if self.has_own_state else stream_state.DATASET_MIB
         self._state = StreamState(owner, self._limit_mib)
@@ -91,6 +97,8 @@ class InProcess(Source):
             holders = {name: getattr(self.loader, name, None) for name in ("dataset", "collate_fn")}
             self._generators = worker_generators.find_global()
             held = worker_generators.find_held(holders)
+            # Reading too many would slow the loader down, so the marks then have only the global generators. A seek
+            # does not restore the others, and fails its check if that changes the batches' digests.
             if len(held) <= worker_generators.MAX_GENERATORS:
                 self._generators |= held
 

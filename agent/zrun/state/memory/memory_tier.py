@@ -71,7 +71,7 @@ def open_memory_tier(
         return NoMemoryTier()
     ranks = this_node(origin.world_size).ranks
     files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
-    # `gather_integers` gathers one number from each rank. If any rank has no files for its slots, none takes snapshots.
+    # A snapshot needs every rank's part. So if any rank has no files for its slots, none takes snapshots.
     if not all(checkpoints.consensus.gather_integers(int(origin.rank in files))):
         return NoMemoryTier()
     return MemoryTier(
@@ -178,6 +178,7 @@ class MemoryTier:
 
     def snapshot_now(self, progress: Progress, *, accumulating: bool, last: bool) -> None:
         """Take a snapshot after a framework's save or `last` step, unless that cannot be afforded. Collective."""
+        # The step may have a snapshot already: one that was just captured, or the one that it was restored from.
         if self._captured is None and progress.step != self._inherited_step:
             self._snapshot(progress, Occasion.NEEDED if last else Occasion.FRAMEWORK_SAVE, accumulating=accumulating)
 
@@ -251,7 +252,7 @@ class MemoryTier:
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
             slot=self._preparation.state,
         )
-        # `pending` is the previous snapshot. It is torn if a tensor changed while it was copied during a step.
+        # `pending` is the previous snapshot. If it was copied during a step that changed a tensor, it was discarded.
         if snapshots.pending is not None and snapshots.pending.was_overlap_discarded:
             self._overlap.give_up(snapshots.pending.error)
         elif snapshots.pending is not None and snapshots.pending.error:
@@ -419,6 +420,7 @@ class MemoryTier:
 
     def _free_slots(self) -> None:
         with self._slots_lock:
+            # Slots that this step's snapshot or a save still uses are left for a later poll.
             if self._slots_allocated and self._captured is None and not any(self._snapshots.slots_being_read()):
                 self._slots_allocated = False
                 self._preparation.cancel_and_wait()

@@ -38,6 +38,7 @@ def select_checkpoint(
 
     """
     job = env.get(env.JOB)
+    # Outside a zrun job there is no job id, so only the script's request counts.
     own_listing = own.candidates if job else []
     requested_listing = requested.candidates if requested is not None else []
     own_steps, requested_steps = _from_rank_zero(consensus, [own_listing, requested_listing])
@@ -50,9 +51,9 @@ def select_checkpoint(
     inspect = functools.partial(_inspect, consensus, find_defect, reader=reader)
     chosen = chooser.select(candidates, list(requested_steps), inspect)
     if chosen.path is None and chosen.skipped:
-        source = requested or own
+        listing = requested or own
         defects = "; ".join(f"{Path(skipped['path']).name}: {skipped['reason']}" for skipped in chosen.skipped)
-        raise CheckpointError(f"checkpoints exist in {source.place}, but none is complete ({defects})", source.hint)
+        raise CheckpointError(f"checkpoints exist in {listing.place}, but none is complete ({defects})", listing.hint)
     return chosen
 
 
@@ -75,7 +76,8 @@ def _sealed_by_job(consensus: Consensus, paths: list[Path], job: str) -> set[Pat
 def _is_foreign(path: Path, job: str) -> bool:
     try:
         sealed = seal.read(path)
-    except (CheckpointError, *reads.ABSENT):  # it may be this job's, so it is reported as damaged
+    except (CheckpointError, *reads.ABSENT):
+        # A damaged seal may be this job's. The checkpoint stays a candidate, so that `_inspect` reports the damage.
         return False
     return sealed is None or sealed.job != job
 
@@ -89,7 +91,7 @@ def _inspect(consensus: Consensus, find_defect: DefectCheck, candidate: Candidat
         sealed = seal.read(path)
         return find_defect(path) if sealed is None else seal.find_mismatch(path, sealed, deep=reader)
 
-    own_defect = chooser.inspected_for_resume(check, candidate).defect  # runs `check`, and retries a failed read
-    problems = consensus.gather_errors(own_defect)
+    local_defect = chooser.inspected_for_resume(check, candidate).defect  # runs `check`, and retries a failed read
+    problems = consensus.gather_errors(local_defect)
     defect = "; ".join(f"rank {rank}: {text}" for rank, text in problems.items())
     return replace(candidate, defect=defect or None, seal=sealed)

@@ -107,6 +107,7 @@ class StateSaver(Saver):
             # The checkpoints live as long as the process, and must not keep the script's model alive.
             state_proxy = weakref.proxy(train_state)
             checkpoints = CheckpointManager(self._context, state_proxy, directory, rank, world_size, settings)
+            # A second call: the new manager continues the work of the first.
             if isinstance(self.checkpoints, CheckpointManager):
                 checkpoints.take_over(self.checkpoints)
             self.checkpoints = checkpoints
@@ -220,13 +221,13 @@ class StateSaver(Saver):
         self.save_due = False
         progress = self._progress()
         # With this function, the save gets the copy that this step's snapshot has made, and needs none of its own.
-        reusable = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
+        reuse_snapshot = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
         if not stopping:
-            self.checkpoints.save(progress, reusable)
+            self.checkpoints.save(progress, reuse_snapshot)
             return SaveStatus.SAVED
 
         # The job stops after this step, so wait for the write, and take no further snapshots.
-        saved = self.checkpoints.save_now(progress, reusable)
+        saved = self.checkpoints.save_now(progress, reuse_snapshot)
         self.finish()
         self._memory = NoMemoryTier()
         return SaveStatus.SAVED if saved else SaveStatus.NOT_SAVED
@@ -299,7 +300,6 @@ class StateSaver(Saver):
         Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
         job fails with all but step 51 saved.
         """
-        # Once zrun has `script_owns_exit` a stop's signal to the script's own handler, it saves nothing more.
         if self._position.step != self._context.settings.save_at or script_owns_exit(self._context):
             return
         if not self._gradients_allow_save():
@@ -307,7 +307,7 @@ class StateSaver(Saver):
         self.checkpoints.finish()  # a save in progress may be reading the slot
         # With `last`, the budget for snapshots does not apply.
         self.snapshot_now(last=True)
-        if self.policy.has_room():
+        if self.policy.has_room():  # on a full disk, the snapshot must do
             progress = self._progress()
             self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
 

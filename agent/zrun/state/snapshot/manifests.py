@@ -16,15 +16,16 @@ def build_manifest(key: SnapshotKey, by_rank: Mapping[int, RankSnapshot], world_
     BatchNorm may, it is listed under a name that includes its rank.
     """
     tensors: dict[str, TensorEntry] = {}
+    # A `place` identifies one region of one tensor. Its digest here is that of the lowest rank that has it.
     digests: dict[Place, str] = {}
     for rank in sorted(by_rank):
         for place, shard in by_rank[rank].by_place.items():
             if shard.name not in tensors:
                 tensors[shard.name] = TensorEntry(shard.dtype, shard.shape, [])
             entry = tensors[shard.name]
-            has_other_form = (entry.dtype, entry.shape) != (shard.dtype, shard.shape)
+            has_other_dtype_or_shape = (entry.dtype, entry.shape) != (shard.dtype, shard.shape)
             has_other_content = digests.get(place, shard.digest) != shard.digest
-            if has_other_form or has_other_content:
+            if has_other_dtype_or_shape or has_other_content:
                 per_rank_entry = TensorEntry(shard.dtype, shard.shape, [])
                 tensors.setdefault(per_rank_name(shard.name, rank), per_rank_entry).chunks.append(shard.chunk)
             elif place not in digests:

@@ -31,6 +31,7 @@ class StateAllocator:
     parameter: tuple[str, torch.Tensor] | None = None
     """The saved name and the live tensor of the entry's parameter. None for optimizer-wide state."""
     group: Mapping[str, Any] = field(default_factory=dict)
+    """The parameter's item of `optimizer.param_groups`, with options such as `fused`."""
     on_host: Sequence[str] = ()
     """The names of the tensors that were on the CPU. Only checkpoints up to 0.5.0 have this list."""
 
@@ -61,6 +62,7 @@ class StateAllocator:
         return self.parameter[1].device
 
     def _is_counter(self, name: str) -> bool:
+        """Whether the tensor is a scalar count of steps, like Adam's `step`."""
         return name.endswith("/step") and not self.source.shape(name)
 
 

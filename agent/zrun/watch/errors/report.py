@@ -6,7 +6,7 @@ An exception may take minutes to leave the script, so it is reported in stages:
 
     record_origin        Whoever sees it first notes the time, step and batch on the exception itself.
     send(final=False)    The watcher thread or cleanup.py sends a preliminary report while it unwinds.
-    investigate          Once it is certain to end the script, zrun searches for a bad sample.
+    search_bad_sample    Once it is certain to end the script, zrun looks for a sample that has caused it.
     send_final           The bootstrap has caught it, and sends the final report.
 """
 
@@ -56,7 +56,7 @@ def exception_chain(error: BaseException) -> list[BaseException]:
     """
     errors: list[BaseException] = []
     link: BaseException | None = error
-    while link is not None and not any(link is seen for seen in errors):
+    while link is not None and not any(link is seen for seen in errors):  # a chain may have a cycle
         if errors and remote.carries_text(link):
             break
         errors.append(link)
@@ -68,7 +68,7 @@ def exception_chain(error: BaseException) -> list[BaseException]:
 
 def _cause_of(error: BaseException) -> BaseException | None:
     if sys.version_info >= (3, 11) and isinstance(error, builtins.BaseExceptionGroup):
-        return error.exceptions[0]
+        return error.exceptions[0]  # a chain cannot branch, so the first exception stands for the group
     if error.__cause__:
         return error.__cause__
     if error.__suppress_context__ or getattr(error.__context__, _HANDLED, False):
@@ -89,7 +89,7 @@ def exit_code_of(error: BaseException) -> int:
         if error.code is None:
             return 0
         return error.code & 0xFF if isinstance(error.code, int) else 1
-    return 130 if isinstance(error, KeyboardInterrupt) else 1
+    return 130 if isinstance(error, KeyboardInterrupt) else 1  # 130 is 128 + SIGINT
 
 
 def is_failure(error: BaseException) -> bool:
@@ -190,6 +190,7 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
 
 def search_bad_sample(rank: RankContext, error: BaseException) -> None:
     """Search for the bad sample behind an error that is known to end the script, and add it to the report."""
+    # A failed read only attaches the search to its exception, because the script might yet have handled that.
     if samples.has_postponed(errors := exception_chain(error)):
         send(rank, error, final=False)  # the search may be slow, or may crash
         samples.run_deferred_tasks(errors)

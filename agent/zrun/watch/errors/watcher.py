@@ -98,7 +98,7 @@ class Watcher:
     def _check_exception(self) -> None:
         error = unwinding.in_flight(self._main_thread_id)
         if isinstance(error, GeneratorExit):
-            return  # a generator was closed, perhaps by `break`, which may hide another exception
+            return  # a generator is being closed, as by `break`; that may hide a real exception, so conclude nothing
         if error is not None and not self._is_reportable(error):
             error = None
 
@@ -117,7 +117,7 @@ class Watcher:
             self._withdraw_report()
 
     def _is_reportable(self, error: BaseException) -> bool:
-        if self._rank.has_script_ended:  # the script has ended
+        if self._rank.has_script_ended:  # the main thread sends the final report itself
             return False
         if self._rank.catches_errors:  # zrun itself will catch it
             return False
@@ -140,12 +140,12 @@ class Watcher:
             return
         self._analyzed = position
         outcome = unwinding.predict_safely(error, self._main_thread_id, self._script)
-        if self._rank.has_script_ended:
+        if self._rank.has_script_ended:  # it ended during the analysis, so the prediction is out of date
             return
 
         if outcome is Outcome.LEAVES:
             self._fatal_serial = serial
-            report.search_bad_sample(self._rank, error)  # searches for a bad sample
+            report.search_bad_sample(self._rank, error)
             self._rank.note(RankEventKind.LEAVING)
         elif outcome is Outcome.CAUGHT and self._caught_serial != serial:
             self._caught_serial = serial

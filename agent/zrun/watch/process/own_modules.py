@@ -33,7 +33,7 @@ _STANDARD_LIBRARY = f"{os.path.dirname(os.__file__)}/"  # noqa: PTH120 - pathlib
 def is_user_module(name: str) -> bool:
     """Whether an imported module is the user's own code rather than an installed package."""
     package = name.partition(".")[0]
-    if package in {"zrun", "torch"}:
+    if package in {"zrun", "torch"}:  # even if they run from a source checkout
         return False
     file = file_of(name)
     if file is None:  # built in, unless it is a script such as that of `python -c`
@@ -171,6 +171,7 @@ def _import_for_zrun(name: str, scope: "Any" = None, local: "Any" = None, names:
 
     package = name.partition(".")[0]
     loaded = _standard if package in shadowed else sys.modules
+    # Even a standard module that is not shadowed may import one that is, as `tempfile` imports `random`.
     if package in sys.stdlib_module_names and name not in loaded:
         _import_standard(name)
     if package not in shadowed:

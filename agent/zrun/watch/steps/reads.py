@@ -86,15 +86,17 @@ class Reads:
     def _attach(self, target: str, wrapper: Callable[..., Any]) -> list[ReadListener]:
         """Return the listeners that use a method, in order. Wrap it if there are any, and otherwise unwrap it."""
         # A feature's `targets` are the methods that it declares in the hook table (core/hooks/table.py).
-        users = {listener: patches for listener, (patches, _) in self._listeners.items() if target in patches.targets()}
-        if users and target not in self._wrappers:
-            # The wrapper gets its own Patches, because it must stay for the other users if the first one is removed.
-            first = next(iter(users.values()))
+        patches_by_listener = {
+            listener: patches for listener, (patches, _) in self._listeners.items() if target in patches.targets()
+        }
+        if patches_by_listener and target not in self._wrappers:
+            # The wrapper gets its own Patches, because it must stay for the other listeners if the first is removed.
+            first = next(iter(patches_by_listener.values()))
             self._wrappers[target] = Patches(first.feature, first.module)
             self._wrappers[target].around(target, wrapper)
-        elif not users and target in self._wrappers:
+        elif not patches_by_listener and target in self._wrappers:
             self._wrappers.pop(target).remove()
-        return sorted(users, key=lambda listener: ORDER.index(users[listener].feature.name))
+        return sorted(patches_by_listener, key=lambda listener: ORDER.index(patches_by_listener[listener].feature.name))
 
     # Following a pass. `_request` and `_read` are the two wrappers, and `original` is torch's method.
 
@@ -125,7 +127,7 @@ class Reads:
         was_reset = getattr(iterator, "_send_idx", None) == 0 and not getattr(iterator, "_num_yielded", 0)
         if record is None or was_reset:
             record = self._begin_pass(iterator)
-        if record.is_ignored:
+        if record.is_ignored:  # zrun reads this loader for itself
             return original(iterator)
 
         # Through the record, `prepare` may have batches skipped, or end the pass.
@@ -147,10 +149,10 @@ class Reads:
         if not record.is_stream and _READ in self._wrappers:
             record.note_request(iterator, indices)
 
-        for guard, request in self._requesting:
+        for guard, change_indices in self._requesting:
             try:
                 if not guard.disabled:
-                    indices = request(iterator, record, indices)
+                    indices = change_indices(iterator, record, indices)
             except Exception as failure:
                 if not guard.absorbs(failure):
                     raise
@@ -178,7 +180,7 @@ class Reads:
         in_order = getattr(iterator, "_in_order", True)
         record.indices = record.indices_in_workers.get(getattr(iterator, "_rcvd_idx", -1)) if in_order else None
 
-        running: list[tuple[Guard, Observation]] = []
+        paused: list[tuple[Guard, Observation]] = []
         outcome: _Outcome = (None, None)
         try:
             for guard, observe in self._observing:
@@ -188,7 +190,7 @@ class Reads:
                     observation = observe(iterator, record)
                     has_returned = next(observation, True)  # None if the observer has paused at its `yield`
                     if not has_returned:
-                        running.append((guard, observation))
+                        paused.append((guard, observation))
                 except Exception as failure:
                     if not guard.absorbs(failure):
                         raise
@@ -199,12 +201,12 @@ class Reads:
             raise
         finally:
             try:
-                self._end_read(iterator, record, running, outcome)
+                self._end_read(iterator, record, paused, outcome)
             finally:
                 del outcome  # the exception's traceback refers to this frame
 
     def _end_read(
-        self, iterator: Any, record: PassRecord, running: list[tuple[Guard, Observation]], outcome: _Outcome
+        self, iterator: Any, record: PassRecord, paused: list[tuple[Guard, Observation]], outcome: _Outcome
     ) -> None:
         """Find which batch the workers have delivered, and finish the observations."""
         # torch keeps a request in `_task_info` until it hands out the batch. So if requests 4, 5 and 6 were noted, and
@@ -218,7 +220,7 @@ class Reads:
         if error is not None:
             for guard, failed in self._failing:
                 guard.wrap(failed)(iterator, record, error)
-        for guard, observation in reversed(running):
+        for guard, observation in reversed(paused):
             try:
                 observation.send(outcome)
             except StopIteration:

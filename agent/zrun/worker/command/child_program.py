@@ -49,7 +49,7 @@ class ChildProgram:
         if should_launch and not (self._folder.has_launched() or self._is_interrupted or has_spawned_group()):
             self._rank.warn(processes.NO_LAUNCH)
 
-        # The return code is None if the program is still running, and -N if signal N has killed it.
+        # The return code is -N if signal N has killed the program. It is None if a request to end cut the wait short.
         status = self._process.returncode or 0
         # Without any launch, die of the same signal, as after a real exec. Otherwise exit with 128 + N, like a shell.
         if status < 0 and not self._folder.has_launched():

@@ -3,8 +3,8 @@
 Say that `zrun python sweep.py` calls torchrun three times. During those launches, the script makes no progress, which
 is no hang. If the second is preempted, the script must end too, or it would go on to the third.
 
-The CommandFolder has the facts. `running_takeovers()` lists the launches. Any process may call `request_exit(status)` to ask for the end
-of the whole command, and `requested_exit_status()` returns that status, or None.
+The command's processes share a CommandFolder, in which each running launch is listed as a *takeover*. Any of them may
+call its `request_exit(status)` to ask for the end of the whole command.
 """
 
 import os
@@ -74,6 +74,7 @@ class LaunchWatch:
         elif folder.requested_exit_status() is not None:
             self._end_script()
         elif self.is_suspended and trains_itself(rank):
+            # The launches are over, and the script now trains in its own process.
             self._resume_watching()
         elif self.is_suspended and has_agent_ordered_exit(rank):
             # The agent is ending this job, but the launch that got its signal has succeeded nevertheless.
@@ -117,7 +118,7 @@ class LaunchWatch:
     def finish(self, error: BaseException | None) -> None:
         """Wait for the script's launches. If the command was asked to end, raise in place of the script's outcome."""
         folder = self._folder
-        if self._rank.is_forked_child:  # a fork of the script
+        if self._rank.is_forked_child:  # the launches are its parent's to wait for
             return
         has_reached_launcher = (
             folder.has_launched() or folder.running_takeovers() or folder.requested_exit_status() == _SPARE_COPY

@@ -38,12 +38,12 @@ class NewProcesses:
     def examine(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle the audit event of a new process. That of Popen has the arguments (executable, args, cwd, env)."""
         is_popen = event == "subprocess.Popen"
-        command = arguments[1] if is_popen else arguments[0]
+        command_line = arguments[1] if is_popen else arguments[0]
         variables: Any = arguments[3] if is_popen else None
-        if isinstance(command, str | bytes):
-            command = [command]
+        if isinstance(command_line, str | bytes):
+            command_line = [command_line]
         try:
-            words = [os.fsdecode(word) for word in command]
+            words = [os.fsdecode(word) for word in command_line]
         except TypeError:
             return  # the call raises its own error
         # Once the script has a process group, a Session or a completed step, its children are taken for mere helpers.
@@ -58,7 +58,7 @@ class NewProcesses:
             self._add_hook_variables(variables)
             return
         if self._command is None or self._folder is None:
-            return
+            return  # an ordinary rank takes nothing over, so its other children need no hooks
 
         if self._command.runs_once_per_node and _is_dispatch(words):
             # The child will train without a launcher. Leave a note by which it knows to run as a job all the same.
@@ -77,7 +77,11 @@ class NewProcesses:
             raise own_group.LauncherPerRankError
 
     def _duplicates_training(self, variables: Any) -> bool:
-        """Whether this rank is not its node's first, yet starts a process that is rank 0 of a group."""
+        """Whether this rank is not its node's first, yet starts a process that is rank 0 of a group.
+
+        For example, local rank 1 starts a child with RANK=0 and WORLD_SIZE=8. The script then is a launcher itself,
+        and runs once per rank by mistake.
+        """
         if not variables or self._rank.settings.observe:
             return False
         return own_group.is_further_rank() and own_group.leads_group(variables.get("RANK"), variables.get("WORLD_SIZE"))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # imported later, while the coordinator starts
 GONE_AFTER_S: Final = 3.0
 """Give up after the coordinator has been unreachable for this long and there is no supervisor to restart it."""
 REPLACED_WITHIN_S: Final = 60.0
-"""The same while the agent lives, which starts another supervisor."""
+"""The longer limit while a process of the run, such as its agent, is alive and may start another supervisor."""
 
 
 class CoordinatorPoller:
@@ -50,7 +50,7 @@ class CoordinatorPoller:
         try:
             status = self.client().status(self._target.job)
         except (NotAllowedError, NotFoundError, UsageError):
-            raise
+            raise  # the coordinator has answered with a refusal, so waiting would not help
         except ZrunError:  # unreachable or an internal error; it will be restarted
             self._client = None  # it may come back at another address
             return self._handle_outage(now, supervisor)
@@ -61,8 +61,8 @@ class CoordinatorPoller:
 
     def _handle_outage(self, now: float, supervisor: StartedSupervisor | None) -> dict[str, Any] | None:
         """Report that the coordinator does not answer, and return the verdict if the job has finished meanwhile."""
-        if (written := self.final_verdict()) is not None:
-            return written
+        if (verdict := self.final_verdict()) is not None:
+            return verdict
         if self._unreachable_since is None:
             self._unreachable_since = now
             self._display.message(self._describe_outage())
@@ -97,9 +97,9 @@ class CoordinatorPoller:
         if not self._outside_allocation:
             return message
 
-        standing = slurm_queue.look_up(self._target.folder)
-        if standing is not None and standing.is_suspended:
-            return f"{standing.describe()}; waiting for Slurm to resume it"
+        slurm_standing = slurm_queue.look_up(self._target.folder)
+        if slurm_standing is not None and slurm_standing.is_suspended:
+            return f"{slurm_standing.describe()}; waiting for Slurm to resume it"
         return f"{message}, or for Slurm to requeue the job"
 
     def final_verdict(self) -> dict[str, Any] | None:

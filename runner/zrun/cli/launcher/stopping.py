@@ -27,8 +27,10 @@ STOP_FILE_S: Final = 5.0
 class JobStopper:
     """Turns each signal into a request, and tells the user what will happen.
 
-    The coordinator may be down at that moment. So the request stays pending, and the viewer calls `send_pending` at
-    each poll. In the messages below, `{}` stands for what will happen, such as "stopping after a save".
+    The coordinator may be down at that moment. So the request stays pending, and the *viewer*, the command that follows
+    the job, calls `send_pending` at each poll.
+
+    In a message's template, `{}` stands for what will happen: "TERM: {}" may become "TERM: stopping after a save".
     """
 
     def __init__(self, target: Target, display: Display, poller: CoordinatorPoller) -> None:
@@ -74,7 +76,7 @@ class JobStopper:
 
     def on_signal(self, number: int, *, is_passed: bool, term_stops: bool) -> None:
         """Handle a signal other than SIGINT, which normally means a preemption."""
-        if not self.interrupt_count:
+        if not self.interrupt_count:  # after Ctrl-C, that remains the stop's cause
             self._requested_by = signal.Signals(number).name
 
         # Slurm sends SIGTERM for `scancel` too. With `term_stops`, ask it why, so that a cancelled job is stopped.
@@ -98,8 +100,8 @@ class JobStopper:
             self._display.message(notice)
         return False
 
-    def _request(self, request: stop_requests.Request, message: str) -> None:
-        """Send the request for a signal, and print `message` with what will happen in the place of its `{}`.
+    def _request(self, request: stop_requests.Request, template: str) -> None:
+        """Send the request for a signal, and announce it to the user.
 
         A `request` such as `("preempt", {})` is sent at once, because asking Slurm or reading the run directory may be
         slow. If Slurm then says when it will kill the job, the request is sent again with that time.
@@ -108,31 +110,32 @@ class JobStopper:
         self.pending_request = self._last_request = request
         self.send_pending()
 
-        action, body = request
+        action, options = request
+        # Ctrl-C comes from the user, so Slurm is not asked for a deadline.
         if not self.interrupt_count and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
-            request = self.pending_request = (action, body | {"killed_in_s": killed_in_s})
+            request = self.pending_request = (action, options | {"killed_in_s": killed_in_s})
             self.send_pending()
 
         if not is_repeated:  # the same signal may come twice
-            self._announce(request, message)
+            self._announce(request, template)
 
-    def _announce(self, request: stop_requests.Request, message: str) -> None:
-        """Print `message`, with a phrase such as "stopping after a save" in the place of its `{}`."""
+    def _announce(self, request: stop_requests.Request, template: str) -> None:
+        """Print the template, filled in with what the request will do."""
         folder = self._target.folder
         # The job may be a command that has called torchrun. That launch gets the signal too, and announces it.
         if folder is not None and running_launch(folder):
             return
 
-        action, body = request
+        action, options = request
         grace_s = self._grace_s(action)
         # If this job is such a launch, `zrun stop` also ends its command. The resulting SIGTERM is no preemption.
         if folder is not None and slurm_record.is_stop_requested(folder):
-            request = ("stop", body)
+            request = ("stop", options)
         plan = stop_requests.describe(request, self._save_times, grace_s, has_script_saved=self._has_script_saved)
-        self._display.message(message.format(plan))
+        self._display.message(template.format(plan))
 
     def _grace_s(self, action: str) -> float:
-        """The time that the job itself allows for a request. It is unknown without a run directory."""
+        """Return the time that the job allows for a request, or infinity if unknown, as without a run directory."""
         spec = read_spec(self._target.folder)
         grace_s = spec["preempt"]["grace_s"] if action == "preempt" else spec["stop_grace_s"]
         return grace_s or math.inf
@@ -141,9 +144,9 @@ class JobStopper:
         """Send the pending request. It is retried at each poll until the coordinator accepts it."""
         if not self.pending_request:
             return
-        action, body = self.pending_request
+        action, options = self.pending_request
         try:
-            self._poller.client().send_command(self._target.job, action, body, by=self._requested_by)
+            self._poller.client().send_command(self._target.job, action, options, by=self._requested_by)
         except UsageError:
             pass  # the job has already finished, which the status will show
         except (NotAllowedError, NotFoundError):
@@ -163,8 +166,9 @@ class JobStopper:
             self.pending_request = self.pending_request or ("stop", {})
 
     def is_stop_known(self, status: StatusView) -> bool:
-        """Whether this viewer has asked for the stop, or a launch below the job's command has announced it."""
-        # A reason with a second clause says more than that a stop was requested.
+        """Whether the user has been told of this stop already, so that the viewer need not print its reason."""
+        # `_request` has announced this viewer's own request. But a reason of the form "stop requested; ..." says more,
+        # and so does an open incident.
         has_news = "; " in status["reason"] or last_incident(status)["open"]
         if self._last_request is not None and not has_news:
             return True

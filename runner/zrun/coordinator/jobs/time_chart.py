@@ -15,7 +15,7 @@ class _Span:
     from_s: float
     to_s: float
     seconds: list[float]
-    """An average rank's seconds in each part of its time account, in the order of SHOWN."""
+    """An average rank's seconds in each part of its time, such as the wait for data, in the order of SHOWN."""
 
 
 class TimeChart:
@@ -32,7 +32,7 @@ class TimeChart:
         """The parts that the ranks cannot measure."""
 
     def add(self, now: float, attempt: int, spent: Account) -> None:
-        """Add the difference between two readings, the later of which was taken at `now`."""
+        """Add what was `spent` between two readings of the ranks' running totals. The later one was taken at `now`."""
         seconds = list(spent.seconds().values())
         self._unseen = spent.unmeasured_waits()
         last = self._spans[-1] if self._spans else None
@@ -41,7 +41,8 @@ class TimeChart:
 
         while len(self._spans) > MAX_SPANS:
             spans = self._spans
-            if len({span.attempt for span in spans}) > MAX_SPANS // 2:  # no width merges different attempts
+            # Spans of different attempts are never merged. After very many restarts, the chart loses its oldest ones.
+            if len({span.attempt for span in spans}) > MAX_SPANS // 2:
                 del spans[0]
                 continue
             self._width_s *= 2
@@ -54,7 +55,7 @@ class TimeChart:
         if last is None or last.attempt != span.attempt:
             self._spans.append(span)
         elif last.to_s - last.from_s >= self._width_s:
-            span.from_s = last.to_s  # reports arrive with varying delays
+            span.from_s = last.to_s  # close the gap that a delayed report would leave
             self._spans.append(span)
         else:
             last.to_s = span.to_s

@@ -38,8 +38,9 @@ class RankEventKind(StrEnum):
     JOINED = "joined"
     """pid, index, size: a process of a job with one rank is to be rank `index` of `size`.
 
-    `path` names its heartbeat block, unless it is the script. `rendezvous` is where its group has met, or null if it
-    runs the whole script. The events of a group's rank are in the script's file, with its pid in `sender`.
+    `path` names its heartbeat block, unless the process is the script itself. `rendezvous` is where its group has met,
+    or null if the process runs the whole script, as Lightning's ranks do. The events of a group's rank are in the
+    script's file, with its pid in `sender`.
     """
     LEFT_GROUP = "left-group"
     """The process has destroyed that group."""

@@ -22,37 +22,37 @@ from zrun.wire.report import CommonAnswer
 
 def negotiate_common_step(job: Job, reporting_node: str) -> None:
     """Advance the negotiation, if one is needed. Called after each event, with the node that it is about, if any."""
-    current = job.latest_attempt
-    if current is None or len(current.assignments) == 1:
+    attempt = job.latest_attempt
+    if attempt is None or len(attempt.assignments) == 1:
         return
-    purpose = _purpose(job, current)
-    # `current.common` is the latest proposal. Whenever its purpose changes, the negotiation starts over or ends.
-    if purpose != current.common_for:
-        current.common_for = purpose
-        current.common = CommonStep(_next_sequence(current)) if purpose else None
-    if current.common is not None and not current.common.confirmed:
-        current.common = _advance(job, current, current.common, reporting_node)
+    purpose = _purpose(job, attempt)
+    # `attempt.common` is the latest proposal. Whenever its purpose changes, the negotiation starts over or ends.
+    if purpose != attempt.common_for:
+        attempt.common_for = purpose
+        attempt.common = CommonStep(_next_sequence(attempt)) if purpose else None
+    if attempt.common is not None and not attempt.common.confirmed:
+        attempt.common = _advance(job, attempt, attempt.common, reporting_node)
 
 
-def _purpose(job: Job, current: AttemptRecord) -> str:
+def _purpose(job: Job, attempt: AttemptRecord) -> str:
     """Return what a common step is needed for, or "" if the ranks continue or are being killed."""
     if job.pending_stop is not None:
         return "stop" if job.pending_stop.how is End.SAVE and job.stage in LEAVING else ""
     # `job.save` counts the requests for a save, of which `saves_before` were meant for earlier attempts.
-    asked = job.save > current.saves_before and job.stage is Stage.RUNNING
-    return f"save {job.save}" if asked else ""
+    is_save_requested = job.save > attempt.saves_before and job.stage is Stage.RUNNING
+    return f"save {job.save}" if is_save_requested else ""
 
 
-def _next_sequence(current: AttemptRecord) -> int:
-    current.common_asked += 1
-    return current.common_asked
+def _next_sequence(attempt: AttemptRecord) -> int:
+    attempt.common_asked += 1
+    return attempt.common_asked
 
 
-def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, reporting_node: str) -> CommonStep:
+def _advance(job: Job, attempt: AttemptRecord, proposal: CommonStep, reporting_node: str) -> CommonStep:
     """Return the proposal after the nodes' answers: a later one, a confirmed one, or the same."""
 
     def answer_of(node: Member) -> CommonAnswer | None:
-        answer = node.common if node.attempt == current.number else None
+        answer = node.common if node.attempt == attempt.number else None
         return answer if answer is not None and answer.sequence == proposal.sequence else None
 
     # "answered" is only a key, under which `all_members_satisfy` remembers where to continue its search.
@@ -60,10 +60,10 @@ def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, reporting_n
 
     # Reading every node's answer after every node's report would take quadratic time. So all are read only for a new
     # proposal, and once the last one has come. In between, only the reporting node's answer is read.
-    is_new_proposal = current.common_read != proposal.sequence
-    reporting_nodes = [job.nodes[reporting_node]] if current.assignment_of(reporting_node) else []
+    is_new_proposal = attempt.common_read != proposal.sequence
+    reporting_nodes = [job.nodes[reporting_node]] if attempt.assignment_of(reporting_node) else []
     nodes = members(job) if all_answered or is_new_proposal else reporting_nodes
-    current.common_read = proposal.sequence
+    attempt.common_read = proposal.sequence
 
     # A node that does not agree names its earliest step. The opening question (step 0) waits for those of all nodes,
     # whereas a real proposal has failed as soon as one node objects.
@@ -73,7 +73,7 @@ def _advance(job: Job, current: AttemptRecord, proposal: CommonStep, reporting_n
         latest_step = max(answer.step for answer in objections)
         # `raised` counts the proposals that came too late. The higher it is, the further ahead the nodes answer.
         raised = proposal.raised if is_opening_question else proposal.raised + 1
-        return CommonStep(_next_sequence(current), max(latest_step, proposal.step + 1), raised=raised)
+        return CommonStep(_next_sequence(attempt), max(latest_step, proposal.step + 1), raised=raised)
     if all_answered:
         return CommonStep(proposal.sequence, proposal.step, confirmed=True, raised=proposal.raised)
     return proposal

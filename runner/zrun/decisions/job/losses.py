@@ -71,7 +71,8 @@ def repeat_lifted_step(context: EventContext, *, has_other_start: bool) -> None:
     Say that step 51 kept failing, so zrun took its data for bad and skipped it. The error came all the same, so zrun
     *lifted* the skip, and set `step_before_lifted` to 50. The next resume should then train on step 51 after all.
 
-    That needs a checkpoint of step 50. It is not done if the user has chosen where to start (`has_other_start`).
+    That needs a checkpoint of step 50. It is not done if the user has chosen where to start (`has_other_start`), or
+    if a rollback is pending already.
     """
     job = context.job
     step = job.step_before_lifted
@@ -103,14 +104,14 @@ def is_rolled_back(job: Job, attempt: int, step: int) -> bool:
 
 def check_rollback(job: Job, event: AttemptStarted) -> str:
     """Return why the job must stop if the attempt has ignored its rollback, as a script that resumes itself may."""
-    current = job.latest_attempt
+    attempt = job.latest_attempt
     # Where the attempt has resumed is judged only once it reports its first step.
-    if current is None or current.number != event.attempt or current.rollback_step is None or not event.first_step:
+    if attempt is None or attempt.number != event.attempt or attempt.rollback_step is None or not event.first_step:
         return ""
 
     resumed_step = event.resumed_step or 0
     # An earlier step is acceptable if the attempt has `skipped` checkpoints that it could not load.
-    if resumed_step == current.rollback_step or (resumed_step < current.rollback_step and event.skipped):
+    if resumed_step == attempt.rollback_step or (resumed_step < attempt.rollback_step and event.skipped):
         return ""
     job.rollback_step = None
-    return f"could not go back to step {current.rollback_step}, because the script resumed at step {resumed_step}"
+    return f"could not go back to step {attempt.rollback_step}, because the script resumed at step {resumed_step}"

@@ -85,22 +85,23 @@ class DataWaitDetector:
         middle = self._reading_before(last, half_s)
         first = middle and self._reading_before(middle, half_s)
         if middle is None or first is None:
-            return []
-        earlier = middle.mean.since(first.mean).share(Part.DATA)
-        later = last.mean.since(middle.mean).share(Part.DATA)
+            return []  # the readings do not span a whole stretch yet
+        earlier_share = middle.mean.since(first.mean).share(Part.DATA)
+        later_share = last.mean.since(middle.mean).share(Part.DATA)
 
-        if max(earlier, later, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
+        if max(earlier_share, later_share, last.mean.share(Part.WORKERS)) < MIN_SHARE / 2:
             return [_WITHDRAWN]
-        is_high = min(earlier, later, since_previous.share(Part.DATA)) >= MIN_SHARE
-        is_steady = min(earlier, later) >= _MIN_STEADY_RATIO * max(earlier, later)
+        # The share since the previous reading shows that the wait has not just ended.
+        is_high = min(earlier_share, later_share, since_previous.share(Part.DATA)) >= MIN_SHARE
+        is_steady = min(earlier_share, later_share) >= _MIN_STEADY_RATIO * max(earlier_share, later_share)
         return _if_widespread(first, last, loader) if is_high and is_steady else []
 
     def _starts_slowly(self, origin: _Reading, last: _Reading) -> bool:
         """Return whether the wait for the loader's workers is high overall, and in each of the last two epochs."""
         whole = last.mean.since(origin.mean)
         epochs = [end.mean.since(begin.mean) for begin, end in pairwise(self._epoch_starts)]
-        is_enough = len(epochs) == 2 and whole.total_s >= 2 * MIN_HALF_S
-        return is_enough and all(spent.share(Part.WORKERS) >= MIN_SHARE for spent in (whole, *epochs))
+        has_enough_evidence = len(epochs) == 2 and whole.total_s >= 2 * MIN_HALF_S
+        return has_enough_evidence and all(spent.share(Part.WORKERS) >= MIN_SHARE for spent in (whole, *epochs))
 
     def _reading_before(self, end: _Reading, half_s: float) -> _Reading | None:
         """Return the latest reading that lies half a stretch before `end`."""
@@ -125,15 +126,15 @@ def _if_widespread(first: _Reading, last: _Reading, loader: LoaderInfo | None) -
 
 def _describe(stretch: Account, first_step: float, loader: LoaderInfo | None) -> Finding:
     share = stretch.share(Part.DATA, Part.WORKERS)
-    for_workers = stretch.share(Part.WORKERS)
-    mostly_workers = for_workers > share / 2
+    workers_share = stretch.share(Part.WORKERS)
+    mostly_workers = workers_share > share / 2
     text = f"ranks wait for data {share:.0%} of the time"
     if mostly_workers:
         text += ", mostly at the start of each epoch"
 
     evidence: dict[str, object] = {
         "share": round(share, 3),
-        "epoch_start_share": round(for_workers, 3),
+        "epoch_start_share": round(workers_share, 3),
         "first_step": round(first_step),
         "steps": round(stretch.steps),
     }

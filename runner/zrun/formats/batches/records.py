@@ -109,7 +109,7 @@ class RecordWriter:
 
     def renumber(self, was: int, step: int) -> None:
         """Record that the batches filed under the step `was` belong to `step`."""
-        if self._written_bytes:
+        if self._written_bytes:  # an empty record has nothing to renumber
             self._append(f'{{"step":{step},"was":{was}')
 
     def read(self) -> "RankRecord":
@@ -187,7 +187,7 @@ class RankRecord:
 
         if isinstance(step := line.get("step"), int):
             step_batches = self.steps.setdefault(step, [])
-            # A batch that extends the step's previous one takes its place.
+            # A batch that extends the step's previous one takes its place, as AB does for A in the module's example.
             if parts and step_batches[-1:] == parts[:1]:
                 step_batches.pop()
             step_batches.append(batch)
@@ -213,23 +213,23 @@ class RankRecord:
     def _collect(self, batch: str, key: str) -> list[Any] | None:
         """Gather the lists under `key` from a batch and its parts, in order. Return None if a part is missing."""
         entries: list[Any] = []
-        waiting = [batch]
-        # The constant serves only as a generous limit on the number of parts.
-        for _ in range(SEGMENT_BYTES):  # a damaged record may have a cycle
-            if not waiting:
+        unvisited = [batch]
+        # The loop is bounded because a damaged record may have a cycle. Any generous limit would do.
+        for _ in range(SEGMENT_BYTES):
+            if not unvisited:
                 return entries
-            if (content := self._contents.get(waiting.pop())) is None:
+            if (content := self._contents.get(unvisited.pop())) is None:
                 break
             entries += content.get(key, ())
-            waiting += reversed(content.get("parts", ()))
+            unvisited += reversed(content.get("parts", ()))
         return None
 
     def steps_of(self, batch: str) -> list[int]:
         """Return the steps that used the batch, alone or as a part."""
         containing = {batch}
-        for name, content in self._contents.items():  # a part precedes the line that names it
+        for other_batch, content in self._contents.items():  # a part precedes the line that names it
             if not containing.isdisjoint(content.get("parts", ())):
-                containing.add(name)
+                containing.add(other_batch)
         return [step for step, step_batches in self.steps.items() if not containing.isdisjoint(step_batches)]
 
 
@@ -239,7 +239,8 @@ def may_be_same_samples(before: list[str], now: list[str]) -> bool:
     The record `now` may have more than the step has trained on. It begins with any batches that the script has read and
     skipped, and ends with any that a prefetcher has read ahead. So [3, 4] before agrees with [1, 2, 3, 4, 5, 6] now.
 
-    Only the last three steps' worth of `now` is searched.
+    Only the last three steps' worth of `now` is searched. Conversely, `before` may be the one with further batches.
+    The same samples in another order agree too.
     """
     # As text with spaces around each sample, `in` tests whether one list is a contiguous part of the other.
     earlier = f" {' '.join(before)} "

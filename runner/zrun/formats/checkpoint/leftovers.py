@@ -36,8 +36,7 @@ def list_unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]
     saves: list[tuple[StoragePath, int, int]] = []
     for name in store.folders(directory):
         entry = directory / name
-        # `parse_in_place_name` gives (500, 2) for `step-000500.attempt-2`, and None unless the save is written in place.
-        if in_place_save := parse_in_place_name(name):
+        if in_place_save := parse_in_place_name(name):  # (500, 2) for `step-000500.attempt-2`
             if not has_manifest(entry):
                 saves.append((entry, *in_place_save))
         elif match := UNFINISHED.fullmatch(name):
@@ -47,13 +46,14 @@ def list_unfinished(directory: StoragePath) -> list[tuple[StoragePath, int, int]
 
 def list_leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     """List the leftovers. A save in progress is included, and differs only by its age."""
-    # Each attempt leaves a *claim* in the directory. They are keyed by the attempt's number.
+    # Each attempt records in the directory from which step it has resumed. The keys are the attempts' numbers.
     newest_attempt = max(claimed_resume_steps(directory), default=0)
     remains: list[Leftover] = []
     for entry, _, attempt in list_unfinished(directory):
         attempt_state = "is over" if attempt < newest_attempt else "may be writing it"
         remains.append(_leftover(entry, f"unfinished save of attempt {attempt}, which {attempt_state}", now_unix))
 
+    # These two folders are filled by renames, which an object store does not have.
     if isinstance(directory, Path):
         for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
             folder = directory / CONTROL / name
@@ -67,6 +67,7 @@ def list_leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
 
 def _leftover(entry: StoragePath, description: str, now_unix: float) -> Leftover:
     size, changed_at = get_storage(entry).total_size_and_mtime(entry)
-    if added := find_added(entry):
-        description = f"{description}, but {describe_added(added)}"
+    # Mention files that zrun has not written, such as one that the user has put there.
+    if foreign_names := find_added(entry):
+        description = f"{description}, but {describe_added(foreign_names)}"
     return Leftover(entry, description, size, max(0.0, now_unix - changed_at))

@@ -103,6 +103,7 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
 
     The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
     """
+    # A finished save lacks nothing. One from a background thread may spread over steps, and so cannot be judged.
     if save.finished or not save.is_foreground:
         return Counter()
 

@@ -23,6 +23,7 @@ from zrun.launch.streams.layout import NAMES, Layout
 
 _READER_GONE: Final = {errno.EPIPE, errno.EBADF}
 _LONGEST_LINE: Final = 64 << 20
+"""A teed line is written unfinished once it is this long, so that output without newlines cannot fill the memory."""
 
 
 def _line_decoder() -> io.IncrementalNewlineDecoder:
@@ -106,7 +107,8 @@ class Router:
     def _end_line(self, source: Source) -> None:
         """End the line that the script has left unfinished, as a progress bar does."""
         if self._layout.passes_through(source.local_rank, source.stream):
-            shares_line = source.stream == STDERR or self._merged  # a rank's merged streams arrive as its stdout
+            # `_mid_line` is about stderr. It applies to stdout too if both are merged, as by `2>&1`.
+            shares_line = source.stream == STDERR or self._merged
             self._write(source.stream, b"\n" if self._mid_line and shares_line else b"")
         elif self._pending[source].line:
             self._emit(source, b"\n", final=False)

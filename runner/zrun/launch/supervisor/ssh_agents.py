@@ -46,7 +46,7 @@ class Host:
     is_finished: bool = False
     """The agent is not started again."""
     restart_tracker: RestartTracker = field(default_factory=lambda: RestartTracker(*PAUSE_S, exits_since_reset=1))
-    """Doubles the pause with each early exit, from the first on (`exits_since_reset=1`). Too many crashes make it `is_at_crash_limit`."""
+    """Counts crashes, and doubles the pause with each early exit. `exits_since_reset=1` makes the first one count."""
 
     def begin(self, address: str, token: str, now: float) -> None:
         """Start the agent over ssh. The token goes through stdin, so that no command line shows it."""
@@ -93,7 +93,7 @@ def supervise(folder: RunFolder, hosts: list[Host]) -> int:
             host.check_for_exit(now)
             if stop_signals:
                 host.hang_up()
-                host.is_finished |= host.process is None
+                host.is_finished |= host.process is None  # an ssh that still runs is waited for
             elif address and host.process is None and not host.is_finished and now >= host.next_start_at:
                 host.begin(address, read_token(folder), now)
         time.sleep(POLL_S)

@@ -32,11 +32,11 @@ _KEEP_ENVIRONMENT: Final = "add the packages to the project with `uv add`, or cr
 def change_directory(translation: Translation) -> None:
     """Turn a leading `cd DIR &&` into the job's workdir. Raises Wrong."""
     _, folder, _, *rest = translation.run
-    # The workdir would also apply to the setup commands, which come before this `cd`.
+    # `cd -` depends on the shell's history. And a workdir would also apply to setup commands that precede this `cd`.
     if folder == "-" or "setup" in translation.settings:
         raise Wrong(f"cannot follow `cd {folder}` here", "set workdir")
-    earlier = translation.settings["workdir"].value if "workdir" in translation.settings else "."
-    translation.set("workdir", folder if folder.startswith("/") or earlier == "." else f"{earlier}/{folder}", "cd")
+    workdir = translation.settings["workdir"].value if "workdir" in translation.settings else "."
+    translation.set("workdir", folder if folder.startswith("/") or workdir == "." else f"{workdir}/{folder}", "cd")
     translation.workdir /= folder
     translation.run = rest
 
@@ -45,8 +45,9 @@ def translate(translation: Translation) -> None:
     """Remove `TOOL run` and its options from the command. Raises Wrong."""
     tool, _, *rest = translation.run
     name = tool.rpartition("/")[2]
-    words = [tool, "run"]
+    wrapper_words = [tool, "run"]
 
+    # Take the tool's own options. In `uv run -m train`, `-m` already belongs to the command.
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
         if (word := rest.pop(0)) == "--":
             break
@@ -55,15 +56,16 @@ def translate(translation: Translation) -> None:
             raise Wrong(f"{name}'s option {option} is not supported", f"put `cd DIR &&` before {name}, or set workdir")
         if name == "uv" and option in _TEMPORARY:
             raise Wrong(f"uv deletes the environment of {option} before the ranks start", _KEEP_ENVIRONMENT)
-        words.append(word)
+        wrapper_words.append(word)
         if rest and word in TOOLS[name].split():
-            words.append(rest.pop(0))
+            wrapper_words.append(rest.pop(0))
 
     if not rest:
-        raise Wrong(f"{name} run has no command", f"{shlex.join(words)} train.py")
+        raise Wrong(f"{name} run has no command", f"{shlex.join(wrapper_words)} train.py")
+    # This line opens a script's inline metadata (PEP 723), for which uv builds a separate environment.
     if name == "uv" and "# /// script" in translation.read_head(rest[0]).splitlines():
         raise Wrong(f"{quoted(rest[0])} lists its own dependencies, which is not supported", _KEEP_ENVIRONMENT)
 
-    earlier = [str(translation.settings["setup"].value)] if "setup" in translation.settings else []
-    translation.set("setup", " && ".join([*earlier, shlex.join([ENTER, *words])]), f"{name} run")
+    earlier_setup = [str(translation.settings["setup"].value)] if "setup" in translation.settings else []
+    translation.set("setup", " && ".join([*earlier_setup, shlex.join([ENTER, *wrapper_words])]), f"{name} run")
     translation.run = ["-m", *rest[1:]] if rest[0] == "--module" else rest

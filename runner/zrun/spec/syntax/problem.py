@@ -26,10 +26,10 @@ class Source:
     def place(self, index: int) -> tuple[int, int, str]:
         """Return the 1-based line and column of an offset, and the line's text."""
         line_starts = [0, *(line_break.end() for line_break in _BREAK.finditer(self.text))]
-        number = bisect.bisect_right(line_starts, index)
-        start = line_starts[number - 1]
+        line_number = bisect.bisect_right(line_starts, index)
+        start = line_starts[line_number - 1]
         line = _BREAK.split(self.text[start:], maxsplit=1)[0]
-        return number, index - start + 1, line
+        return line_number, index - start + 1, line
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +54,10 @@ class Problem:
         message = shorten(self.message)
         lines = [f"{shorten(source.name)}: {message}"]
         if source.is_file:
-            number, column, line = source.place(self.span.start)
-            lines = [f"{source.name}:{number}:{column}: {message}"]
+            line_number, column, line = source.place(self.span.start)
+            lines = [f"{source.name}:{line_number}:{column}: {message}"]
             if line.strip():
-                lines += _excerpt(number, column, line, self.span.end - self.span.start)
+                lines += _excerpt(line_number, column, line, self.span.end - self.span.start)
         if self.expected:
             lines.append(f"    expected: {self.expected}")
         if self.suggestion:
@@ -65,14 +65,14 @@ class Problem:
         return "\n".join("".join(char if char.isprintable() else "·" for char in line) for line in lines)
 
 
-def _excerpt(number: int, column: int, line: str, length: int) -> list[str]:
+def _excerpt(line_number: int, column: int, line: str, length: int) -> list[str]:
     """Return the source line, cut to fit around the column, and a line of carets below the mistake."""
     # If the mistake is near the right edge or beyond it, shift the excerpt so that it is in the middle.
     start = 0 if column <= WIDTH - 20 else column - 1 - WIDTH // 2
     excerpt = line[start : start + WIDTH]
     caret_offset = column - 1 - start
     carets = max(1, min(length, len(excerpt.rstrip()) - caret_offset))
-    margin = f"{number:>5} | "
+    margin = f"{line_number:>5} | "
     return [margin + excerpt.replace("\t", " "), " " * (len(margin) - 2) + "| " + " " * caret_offset + "^" * carets]
 
 

@@ -1,7 +1,7 @@
 """Decides when the agent collects the ranks' stacks for an incident, and how long that may take.
 
 The coordinator's order names an incident, for which the agent then takes the stacks while the ranks still live.
-`state.collecting_incident` is the number of that incident, or 0, and `state.last_collected_incident` that of the last finished one.
+Incidents are numbered from 1, so 0 stands for none.
 """
 
 from typing import Final
@@ -38,6 +38,7 @@ def collect_ended(state: NodeState, event: e.CollectEnded) -> None:
     """Store what each rank's stack has shown, and mark the collection as done."""
     incident = event.incident
     for rank, worker in state.record.ranks.items():
+        # A rank for which this collection has found no line of the script keeps the one from an earlier collection.
         worker.where = event.user_lines.get(rank, worker.where)
         worker.loader_where = event.loader_lines.get(rank)
         worker.in_save = rank in event.saving_ranks
@@ -47,6 +48,6 @@ def collect_ended(state: NodeState, event: e.CollectEnded) -> None:
     # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
     if incident == 0:
         state.record.linger_dump_done = True
-    elif incident == state.collecting_incident:
+    elif incident == state.collecting_incident:  # otherwise it was given up, or replaced by a newer collection
         state.last_collected_incident = incident
         state.collecting_incident = 0

@@ -24,7 +24,8 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
     worker = record.worker(rank)
     # If the script has started ranks itself, their events arrive among its own, with their pid as `sender`.
     if "sender" in note:
-        worker = record.child(note["sender"]) or WorkerRecord(rank)  # its group may have expired
+        # If the sender's group is forgotten already, a throwaway record stands in for it.
+        worker = record.child(note["sender"]) or WorkerRecord(rank)
         rank = worker.rank
     for group in record.groups:
         group.apply_event(worker, note, now)
@@ -32,8 +33,8 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
     match note.get("kind"):
         case RankEventKind.ERROR_REPORT:
             worker.record_error(note, now)
-        # An exception in flight, the `in_flight_error`, is LEAVING once nothing can catch it. It is CAUGHT while an
-        # except clause runs, and HANDLED once the script has gone on.
+        # An exception in flight is LEAVING once nothing can catch it. It is CAUGHT while an except clause runs, and
+        # HANDLED once the script has gone on.
         case RankEventKind.LEAVING if worker.in_flight_error is not None and worker.known_uncaught_at is None:
             worker.known_uncaught_at = now
             worker.is_in_except_clause = False
@@ -52,6 +53,7 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
             _take_resume(record, note)
             worker.record_restore(note)
         case RankEventKind.WEIGHTS_CHECKED:
+            # It is None until the first rank reports. One rank whose weights differ makes it False for good.
             record.resume_verified = bool(note.get("equal")) and record.resume_verified is not False
         case RankEventKind.STATE_CHECKED:
             record.resume_agreed.add(str(note.get("part")))
@@ -135,6 +137,10 @@ def _take_loss_course(record: AttemptRecord, course: LossCourse) -> None:
 
 
 def _take_append(record: AttemptRecord, note: RankEvent) -> None:
+    """Record a file's size before the first append, so that the agent can report the files that have grown.
+
+    A file that the script has emptied itself gets None, and is not reported. Nor are the files beyond MAX_FILES.
+    """
     path = str(note.get("path"))
     if note.get("emptied"):
         record.sizes_before_append[path] = None
@@ -144,7 +150,7 @@ def _take_append(record: AttemptRecord, note: RankEvent) -> None:
 
 def _take_timeout(record: AttemptRecord, seconds: float) -> None:
     """Record a process group's timeout, keeping the shortest."""
-    if seconds > 0.0:
+    if seconds > 0.0:  # 0 means unknown
         record.collective_timeout_s = min(seconds, record.collective_timeout_s or seconds)
 
 
@@ -221,7 +227,7 @@ def _end_save(record: AttemptRecord, step: int, *, saved: bool = True) -> None:
 
     A failed save closes it too, so that the next request can be served.
     """
-    ask = record.stop_proposal
-    if ask is not None and ask.kind == StopKind.SAVE and ask.confirmed and ask.step <= step:
+    proposal = record.stop_proposal
+    if proposal is not None and proposal.kind == StopKind.SAVE and proposal.confirmed and proposal.step <= step:
         record.saved_at_step = step if saved else record.saved_at_step
         record.saving = False

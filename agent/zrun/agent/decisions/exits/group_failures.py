@@ -1,6 +1,6 @@
 """Decides whether the attempt fails because of ranks that the script has started itself, as with mp.spawn.
 
-Such ranks form a SpawnedGroup (spawned.py). Its *casualties* are the ranks that have raised or were killed.
+Such ranks form a SpawnedGroup (spawned.py). They are the script's `children`, and the script may be a rank too.
 """
 
 from zrun.agent.decisions.attempt.rank_failure import failure_of
@@ -24,6 +24,7 @@ def drive_groups(state: NodeState) -> None:
         has_expired = state.doing in ACTIVE_STATES and group.has_expired(state.now)
         if has_expired:
             record.groups.remove(group)
+        # The group is over without having failed the attempt, so a rank's failure would otherwise go unmentioned.
         if (has_expired or group.script.finished) and not group.has_failed:
             _warn_of_casualty(state, group)
 
@@ -31,7 +32,7 @@ def drive_groups(state: NodeState) -> None:
 def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
     """Whether the attempt fails because of the group's ranks, so that their failures replace the script's."""
     if state.doing in (Doing.IDLE, Doing.FINISHED):
-        return False
+        return False  # no attempt is running that could fail
     return _fails_by_itself(state, group) or _explains_script_failure(state, group)
 
 
@@ -51,7 +52,7 @@ def _explains_script_failure(state: NodeState, group: SpawnedGroup) -> bool:
     if script_failure is None:
         return False
     if group is not state.record.reported_group:
-        return False  # the node reports the ranks of only that group, so no other can take the blame
+        return False  # a node reports the ranks of only one group, so no other group can take the blame
 
     # The script is the group's rank 0, and has failed after another rank, or while the group was still running.
     if group.includes_script and (group.failed_children or group.active_members):

@@ -1,7 +1,9 @@
 """Decides whether a leak can explain a failure, such as an out-of-memory error.
 
-It can if a *trend*, a window of steady growth, has `total_growth` a third of the *room* that was left of the limit when it
-began. The samples are in a Track, with the parallel lists `times`, `used` and `room`, whose indices are *points*.
+It can if a *trend*, a window of steady growth, has used up a third of the *room* that was left below the limit when it
+began. With a limit of 100 GB, a trend that began at 40 GB is blamed from 60 GB on.
+
+The samples are in a Track, with the parallel lists `times`, `used` and `room`, whose indices are *points*.
 """
 
 from bisect import bisect_left
@@ -26,22 +28,23 @@ def growth_to_blame(history: LimitHistory, now: float, *, in_step: bool) -> Grow
     """
     track = history.total_track
     limit = history.latest_reading.limit
-    recent = range(bisect_left(track.times, now - _DYING_S), len(track.times))
-    if not recent:
+    recent_points = range(bisect_left(track.times, now - _DYING_S), len(track.times))
+    if not recent_points:
         return None
 
-    # Take the recent point with the least room, and then go back to where the growth first reached the limit.
-    last = min(reversed(recent), key=track.room.__getitem__)
-    room = track.room[last]
-    final_used = track.used[last]
-    while last and history.is_stuck_at_limit(last - 1, final_used):
-        last -= 1
+    # Take the recent point with the least room. A process may swap or retry at its limit for long before it fails, so
+    # go back from there to where the growth ended.
+    end_point = min(reversed(recent_points), key=track.room.__getitem__)
+    least_room = track.room[end_point]
+    final_used = track.used[end_point]
+    while end_point and history.is_stuck_at_limit(end_point - 1, final_used):
+        end_point -= 1
 
-    for trend in track.trends(last, _BLAME_PARTS, NO_GROWTH * limit):
+    for trend in track.trends(end_point, _BLAME_PARTS, NO_GROWTH * limit):
         outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
         if trend.total_growth >= BLAME_SHARE * trend.initial_headroom and (outside_steps or spans_steps(track, trend)):
             # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
-            unsampled_growth = trend.per_s * (track.times[last] - track.times[last - 1]) * 2
-            growth = history.describe(trend, room, _BLAME_PARTS)
-            return replace(growth, exhausted=room <= max(NO_ROOM * limit, unsampled_growth))
+            unsampled_growth = trend.per_s * (track.times[end_point] - track.times[end_point - 1]) * 2
+            growth = history.describe(trend, least_room, _BLAME_PARTS)
+            return replace(growth, exhausted=least_room <= max(NO_ROOM * limit, unsampled_growth))
     return None

@@ -26,10 +26,11 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _MAX_LOGS: Final = 100
+"""Further metrics files are not recorded, so the next attempt overwrites them without a backup."""
 
 
 class FileOperations:
-    """Keeps two lists of files up to date: the `earlier` attempts' files, and those that the `recorder` has `save_ids_by_path`.
+    """Keeps two lists of files up to date: the `earlier` attempts', and this attempt's in `recorder.save_ids_by_path`.
 
     Each change goes to the *ledger*, the job's log of saves. An extra save is written under a hidden name, so
     `staging.final_name` gives the name that a file is going to have.
@@ -94,6 +95,7 @@ class FileOperations:
         OTHER, which is 0, so `if kind` asks whether a file is part of a save.
         `holds` lists the parts of the training state in the file, if they are known.
         """
+        # The backup below depends on whether the script has resumed, so have that decided first.
         if kind is Kind.STATE and self._recorder.is_tracked(path):
             self._resumption.before_save()
         earlier_file = self._earlier.get(path)
@@ -107,7 +109,8 @@ class FileOperations:
         """Keep what is at `path`, if it may still be needed. `in_place` means that it is overwritten, not unlinked."""
         # While the loss is not finite, the last save from before that is needed.
         self._rules.keep_last_healthy(path, in_place=in_place)
-        # So is an earlier attempt's log, and its save unless the script has resumed. This also unlists the file.
+        # An earlier attempt's log is needed too, and so is its save unless the script has resumed. This call also
+        # removes the file from `_earlier`.
         self._rules.keep_earlier(path, root=path, in_place=in_place)
 
     def _move(self, source: Path, target: Path) -> None:
@@ -146,7 +149,7 @@ class FileOperations:
         # training continues, and the deleted saves are put back. `keep_for_restore` keeps and unlists those.
         may_be_put_back = self._rules.may_put_back()
         if not self._earlier and not self._recorder.save_ids_by_path:
-            return
+            return  # no file is listed, so the folder need not be walked
 
         for path in map(staging.final_name, files_of(root)):
             if may_be_put_back and self._rules.keep_for_restore(path, root):

@@ -107,7 +107,7 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
         for checkpoint in chosen:
             verification = checking.verify(checkpoint.path, advance)
             problems = verification.problems
-            # A verification can fail without proving damage. The mark then stays as it is.
+            # A failure that proves no damage, such as a read error, neither sets nor removes the mark "damaged".
             if verification.ok or verification.damage:
                 _record_verification(checkpoint, verification.damage)
             results.append({**to_row(checkpoint), "ok": not problems, "problems": problems})
@@ -229,6 +229,7 @@ def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
     # `list_unfinished` knows each directory's step and attempt, and `list_leftovers` its size and age.
     leftovers = {leftover.path: leftover for leftover in list_leftovers(directory, now)}
     finished_drafts = {draft.folder for draft, _ in drafts.find_finished(directory)}
+
     rows = []
     for path, step, attempt in reversed(list_unfinished(directory)):
         leftover = leftovers.get(path)

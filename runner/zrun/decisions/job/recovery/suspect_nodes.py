@@ -19,6 +19,7 @@ from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.root_cause.verdict import Verdict
 
 _BEFORE_RANKS: Final = frozenset({FailureKind.SETUP, FailureKind.LAUNCH})
+"""The failures that come before any rank runs, such as a failed setup command or an unreachable peer."""
 
 
 def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) -> tuple[str, ...]:
@@ -30,9 +31,9 @@ def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) 
     # A node is proven if the job has run on it since the user's latest launch or resume.
     proven_nodes = {
         node
-        for before in job.attempts
-        if before.number > job.launched_after and before.started_at is not None
-        for node in before.nodes
+        for earlier in job.attempts
+        if earlier.number > job.launched_after and earlier.started_at is not None
+        for node in earlier.nodes
     }
     new_nodes = [node for node in attempt.nodes if node not in proven_nodes]
     if not proven_nodes or attempt.started_at is not None:
@@ -50,19 +51,19 @@ def _implicated_nodes(failure: Failure, new_nodes: list[str]) -> list[str]:
     return [node for node in new_nodes if node in failure.unreachable_nodes]
 
 
-def decide_for_new_nodes(newcomers: tuple[str, ...]) -> Decision:
+def decide_for_new_nodes(new_nodes: tuple[str, ...]) -> Decision:
     reason = (
-        f"the job has run on other nodes and could not be started on {', '.join(newcomers)}: continuing on the "
+        f"the job has run on other nodes and could not be started on {', '.join(new_nodes)}: continuing on the "
         "remaining nodes"
     )
-    return Decision(restart=True, reason=reason, nodes_unable_to_start=newcomers)
+    return Decision(restart=True, reason=reason, nodes_unable_to_start=new_nodes)
 
 
 def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...]) -> Decision:
     """Continue without the broken nodes, or else retry on them.
 
-    Replacement is free only if the nodes confirm the fault. Otherwise an error that occurs everywhere could put a whole
-    cluster in quarantine.
+    A replacement is *free*, that is outside the restart budget, only if the nodes' own checks confirm the fault.
+    Otherwise an error that occurs everywhere could put a whole cluster in quarantine.
     """
     names = ", ".join(broken)
     replaceable = can_continue_without(job, broken)
