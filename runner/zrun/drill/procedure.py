@@ -45,7 +45,7 @@ class Procedure:
         self._on_progress = on_progress
         self._say = say
         self._folder = runs.make_folder(request)
-        self._step_due_at: float | None = None
+        self._first_step_deadline: float | None = None
         """When to warn that no step was seen. It is None again after the first step or the warning."""
 
     def run(self, requested_faults: Sequence[faults.Fault]) -> Report:
@@ -58,7 +58,7 @@ class Procedure:
             if self._request.protects_files:
                 self._say("zrun: the files that a run changes are kept there, and put back when it ends")
 
-            self._step_due_at = time.monotonic() + _STEP_EXPECTED_S
+            self._first_step_deadline = time.monotonic() + _STEP_EXPECTED_S
             baseline = self._run(runs.UNDISTURBED)
             require_clean_baseline(baseline)
             schedule = self._schedule(requested_faults, baseline)
@@ -153,8 +153,8 @@ class Procedure:
         """
         self._on_progress(name, step)
         # `step` is 0 until the first one is complete.
-        if self._step_due_at is not None and (step or time.monotonic() > self._step_due_at):
-            self._step_due_at = None
+        if self._first_step_deadline is not None and (step or time.monotonic() > self._first_step_deadline):
+            self._first_step_deadline = None
             if not step:
                 self._say(f"zrun: no step so far. If {name}.log shows some, press Ctrl-C: {_STEPS_HINT}")
 

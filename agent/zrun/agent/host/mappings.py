@@ -21,7 +21,7 @@ _SNAPSHOT: Final = b"memfd:zrun-memory-"
 _WINDOWS: Final = 512
 _WINDOW_PAGES: Final = 64
 _ENTRY_BYTES: Final = 8
-_SHARED_PAGE: Final = 0x80
+_INHERITED_PAGE: Final = 0x80
 _OWN_PAGE: Final = 0x81
 """The top byte of an entry in pagemap: present and anonymous, without and with the bit for "mapped only here"."""
 
@@ -79,6 +79,6 @@ def inherited_share(pid: int, maps: bytes) -> float | None:
     except OSError:
         return None
 
-    inherited = flags.count(_SHARED_PAGE)
+    inherited = flags.count(_INHERITED_PAGE)
     present = inherited + flags.count(_OWN_PAGE)
     return inherited / present if present else None

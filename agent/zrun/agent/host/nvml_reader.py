@@ -177,7 +177,8 @@ def _find_throttling(handle: Any) -> str:
 
     clock = _query(nvml.nvmlDeviceGetClockInfo, handle, nvml.NVML_CLOCK_SM)
     top_clock = _query(nvml.nvmlDeviceGetMaxClockInfo, handle, nvml.NVML_CLOCK_SM)
-    if not (clock and top_clock and clock < _LOW_CLOCK * top_clock):
+    is_clock_low = clock and top_clock and clock < _LOW_CLOCK * top_clock
+    if not is_clock_low:
         reason_bits &= ~_USUAL_REASONS
     reason = next((name for bit, name in _THROTTLE_REASONS.items() if reason_bits & bit), "")
     return f"{reason}, {clock} of {top_clock} MHz" if reason and clock and top_clock else reason

@@ -13,9 +13,9 @@ from zrun.core.strings.formatting import format_list
 from zrun.wire.order import LaunchPlan, Peer
 
 TIMEOUT_S: Final = 10.0
-_LEASES: Final = 1.25
+_MIN_WAIT_IN_LEASES: Final = 1.25
 """Wait at least this many leases, so that a dead node is detected and replaced before this check fails."""
-_TRY_S: Final = 3.0
+_CONNECT_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.2
 _MAX_PEERS: Final = 32
 """How many of the following nodes are checked, in addition to the first node, which hosts the store."""
@@ -23,7 +23,7 @@ _MAX_PEERS: Final = 32
 
 async def check_peers(plan: LaunchPlan, lease_s: float) -> tuple[str, list[str]]:
     """Return an error message and the unreachable nodes; both are empty if every node accepts connections."""
-    within_s = max(TIMEOUT_S, _LEASES * lease_s)
+    within_s = max(TIMEOUT_S, _MIN_WAIT_IN_LEASES * lease_s)
     # A peer with port 0 has no server to connect to, and so goes unchecked.
     peers = [peer for peer in _select_peers(plan) if peer.port]
     errors = await asyncio.gather(*(_try_connect(peer, within_s) for peer in peers))
@@ -65,5 +65,5 @@ async def _try_connect(peer: Peer, within_s: float) -> str:
 
 
 async def _connect(peer: Peer) -> None:
-    _, writer = await asyncio.wait_for(asyncio.open_connection(peer.address, peer.port), _TRY_S)
+    _, writer = await asyncio.wait_for(asyncio.open_connection(peer.address, peer.port), _CONNECT_TIMEOUT_S)
     writer.close()

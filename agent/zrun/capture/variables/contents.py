@@ -21,8 +21,8 @@ from zrun.watch.objects import digests
 
 _INLINE_BYTES: Final = 256
 _MAX_TENSORS: Final = 16_384
-_MAX_WEIGHT: Final = 4_000_000
-"""The largest container that training may change, measured roughly in scalars (`bulk.estimate_walk_cost`)."""
+_MAX_WALK_COST: Final = 4_000_000
+"""The largest container that training may change, measured roughly in scalars."""
 
 
 class _Block(NamedTuple):
@@ -50,13 +50,14 @@ class Contents:
         """Return the digest of a large text or container that need not be saved, and None for any other value."""
         value = entry.value
         is_text = type(value) in {str, bytes}
-        if not is_text and not (issubclass(type(value), CONTAINERS) and bulk.is_large(value)):
+        may_have_digest = is_text or (issubclass(type(value), CONTAINERS) and bulk.is_large(value))
+        if not may_have_digest:
             return None
         try:
             digest = self._digest(entry.path, value)
         except bulk.NotDataError:
             digest = None  # it holds more than plain data, so it has no digest and must be saved
-        if digest is None and bulk.estimate_walk_cost(value) > _MAX_WEIGHT:
+        if digest is None and bulk.estimate_walk_cost(value) > _MAX_WALK_COST:
             raise refuse_value(entry.path, "is too large to save, and training may change it")
         return digest
 

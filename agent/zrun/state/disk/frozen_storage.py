@@ -74,8 +74,12 @@ class FrozenStorage:
     def store_next_batch(self) -> None:
         """Start storing the next batch, if the previous one is written."""
         writer = self.writer
-        if writer is None or not writer.is_idle or not (keys := self.unstored_keys()):
+        if writer is None or not writer.is_idle:
             return
+        keys = self.unstored_keys()
+        if not keys:
+            return
+
         try:
             still_frozen = self._pair_with_tensors(keys)
             unfrozen = {self._comparison.shards[key] for key in keys} - {shard for shard, _ in still_frozen}

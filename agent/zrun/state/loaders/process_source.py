@@ -40,15 +40,16 @@ class InProcess(Source):
         self._owner = owner
         self._limit_mib = stream_state.LOADER_MIB if self.has_own_state else stream_state.DATASET_MIB
         self._state = StreamState(owner, self._limit_mib)
+        """Takes and loads the owner's state_dict()."""
         self._taken: TakenState | None = None
         """The state from `before_read`, which `after_read` turns into a mark."""
-        self._takes = 0
+        self._take_count = 0
         self._generators: dict[str, Any] = {}
 
         # The remaining fields are used only after a seek.
         self._loaded_part: dict[str, Any] | None = None
         """The part that `open` has loaded. Its generators are restored just before the first read."""
-        self._before_seek: _Backup | None = None
+        self._backup_before_seek: _Backup | None = None
         self._has_stopped_workers = False
 
     # Taking marks
@@ -85,8 +86,8 @@ class InProcess(Source):
             track.origin = Mark(0, [part])
 
     def _take(self) -> TakenState:
-        self._takes += 1
-        if self._takes.bit_count() == 1:  # a search is slow, so it runs only for takes 1, 2, 4, ...
+        self._take_count += 1
+        if self._take_count.bit_count() == 1:  # a search is slow, so it runs only for takes 1, 2, 4, ...
             self._find_generators()
         states = {name: worker_generators.read(generator) for name, generator in self._generators.items()}
         return self._state.take(states)
@@ -107,7 +108,7 @@ class InProcess(Source):
     def open(self, mark: Mark, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Load the mark, and return an iterator that continues there. `iterate` creates the loader's iterator."""
         self._stop_workers()  # they have copies of the dataset, which the load would not reach
-        self._before_seek = _Backup(self._owner)
+        self._backup_before_seek = _Backup(self._owner)
         (self._loaded_part,) = mark.parts
         self._state.load(self._loaded_part)
         iterator = iterate()
@@ -117,10 +118,10 @@ class InProcess(Source):
 
     def undo(self) -> None:
         """Take back a seek, for example because it has led to the wrong batches."""
-        if self._before_seek is not None:
+        if self._backup_before_seek is not None:
             self._stop_workers()
-            self._before_seek.restore()
-        self._before_seek = None
+            self._backup_before_seek.restore()
+        self._backup_before_seek = None
         self._loaded_part = None
         self._state = StreamState(self._owner, self._limit_mib)
 
@@ -132,10 +133,10 @@ class InProcess(Source):
 
         # Persistent workers have their own copies of the stream, which zrun cannot reset. So they are replaced.
         workers_keep_streams = getattr(self.loader, "persistent_workers", False) and is_stream(self.loader)
-        if self._before_seek is not None and workers_keep_streams:
+        if self._backup_before_seek is not None and workers_keep_streams:
             self._stop_workers()
             self._has_stopped_workers = True
-        self._before_seek = None
+        self._backup_before_seek = None
 
     def begin(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Start an ordinary pass, from the beginning of the data."""

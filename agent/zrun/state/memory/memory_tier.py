@@ -413,9 +413,13 @@ class MemoryTier:
         The watcher thread polls this, even in the middle of a step. The training thread's calls, `at_boundary`, are
         ignored. Unpinning can block, so the slots are freed on a thread of their own.
         """
-        if at_boundary or not self._slots_allocated or not allowance.is_wanted_back(RankMemory.SNAPSHOTS):
+        if at_boundary:
             return
-        if not self._guard.disabled and (self._freeing is None or not self._freeing.is_alive()):
+        must_free = self._slots_allocated and allowance.is_wanted_back(RankMemory.SNAPSHOTS)
+        if not must_free or self._guard.disabled:
+            return
+        is_freeing_already = self._freeing is not None and self._freeing.is_alive()
+        if not is_freeing_already:
             self._freeing = start_thread(self._guard, self._device, self._free_slots)
 
     def _free_slots(self) -> None:

@@ -84,8 +84,8 @@ class StateSaver(Saver):
         self.save_due = False
         """A save is pending. The loop may set it, on every rank in the same step."""
         self._every_epochs = EveryEpochs(None, position.completed_epochs)
-        self._asked_step: int | None = None
-        """The last step at which the loop has called `save_is_due`. The schedules must be asked only once per step."""
+        self._schedules_advanced_at_step: int | None = None
+        """The last step at which the loop has called `save_is_due`. The schedules may advance only once per step."""
 
         # Gradients are not saved, so a pending save waits for a step in which no rank is accumulating them.
         self._accumulation = Accumulation(TrainState())
@@ -234,7 +234,7 @@ class StateSaver(Saver):
 
     def _timed_save_is_due(self) -> bool:
         """Advance the two schedules, by steps or time and by epochs. Return whether a save is due and wanted."""
-        if self._asked_step == self._position.step:
+        if self._schedules_advanced_at_step == self._position.step:
             return False  # `save_is_due` has advanced them for this step, and has put the answer in `save_due`
 
         # A checkpoint may come `lead_s` early, so that it can be written from this step's snapshot.
@@ -285,7 +285,7 @@ class StateSaver(Saver):
     def save_is_due(self) -> bool:
         """Return whether a save is pending, or is due after this step. Collective."""
         self.save_due |= self._timed_save_is_due()
-        self._asked_step = self._position.step
+        self._schedules_advanced_at_step = self._position.step
         return self.save_due
 
     # Saves outside the schedule
@@ -300,8 +300,10 @@ class StateSaver(Saver):
         Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
         job fails with all but step 51 saved.
         """
-        if self._position.step != self._context.settings.save_at or script_owns_exit(self._context):
+        if self._position.step != self._context.settings.save_at:
             return
+        if script_owns_exit(self._context):
+            return  # zrun has passed a stop's signal to the script's own handler, and saves nothing after that
         if not self._gradients_allow_save():
             return
         self.checkpoints.finish()  # a save in progress may be reading the slot

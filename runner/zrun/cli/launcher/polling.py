@@ -79,7 +79,7 @@ class CoordinatorPoller:
         if supervisor is not None:
             supervisor.poll()  # reaps it if it has exited
         if folder is None or not is_unsupervised:
-            return
+            return  # keep waiting: the coordinator is a standalone one, or its supervisor will restart it
 
         may_get_new_supervisor = living_children(folder)
         patience_s = REPLACED_WITHIN_S if may_get_new_supervisor else GONE_AFTER_S

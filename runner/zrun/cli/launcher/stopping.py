@@ -46,7 +46,7 @@ class JobStopper:
         self._last_request: stop_requests.Request | None = None
         self._save_times: SaveTimes | None = None
         self._has_script_saved = False
-        self._stop_file_due = 0.0
+        self._next_stop_file_check = 0.0
 
     def update(self, status: StatusView) -> None:
         """Remember how the job saves, so that the message for a signal can say whether a save will follow."""
@@ -158,9 +158,9 @@ class JobStopper:
     def look_for_stop_file(self, status: StatusView, now: float) -> None:
         """Under Slurm, pass on a `zrun stop` that came before the coordinator listened, or could not reach it."""
         folder = self._target.folder
-        if folder is None or now < self._stop_file_due or slurm_job.from_env() is None:
+        if folder is None or now < self._next_stop_file_check or slurm_job.from_env() is None:
             return
-        self._stop_file_due = now + STOP_FILE_S
+        self._next_stop_file_check = now + STOP_FILE_S
         if status["state"] != JobState.STOPPING and slurm_record.is_stop_requested(folder):
             self._requested_by = "`zrun stop`"
             self.pending_request = self.pending_request or ("stop", {})

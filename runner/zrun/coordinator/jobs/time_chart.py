@@ -28,13 +28,12 @@ class TimeChart:
     def __init__(self) -> None:
         self._spans: list[_Span] = []
         self._width_s = _FIRST_WIDTH_S
-        self._unseen: list[str] = []
-        """The parts that the ranks cannot measure."""
+        self._unmeasured_waits: list[str] = []
 
     def add(self, now: float, attempt: int, spent: Account) -> None:
         """Add what was `spent` between two readings of the ranks' running totals. The later one was taken at `now`."""
         seconds = list(spent.seconds().values())
-        self._unseen = spent.unmeasured_waits()
+        self._unmeasured_waits = spent.unmeasured_waits()
         last = self._spans[-1] if self._spans else None
         from_s = max(now - spent.total_s, last.to_s if last else 0.0)
         self._append(_Span(attempt, from_s, now, seconds))
@@ -64,7 +63,7 @@ class TimeChart:
     def to_dict(self) -> dict[str, Any]:
         spans = self._spans
         return {
-            "unseen": self._unseen,
+            "unseen": self._unmeasured_waits,
             "attempt": [span.attempt for span in spans],
             "from_s": [round(span.from_s, 3) for span in spans],
             "to_s": [round(span.to_s, 3) for span in spans],
@@ -75,7 +74,7 @@ class TimeChart:
     def from_dict(cls, columns: dict[str, Any]) -> "TimeChart":
         """Rebuild a chart from `to_dict`. Raises ValueError, TypeError or KeyError for invalid columns."""
         chart = cls()
-        chart._unseen = [str(name) for name in columns["unseen"]]
+        chart._unmeasured_waits = [str(name) for name in columns["unseen"]]
         for attempt, *times in zip(*(columns[name] for name in ("attempt", "from_s", "to_s", *SHOWN)), strict=True):
             from_s, to_s, *seconds = map(float, times)
             chart._spans.append(_Span(int(attempt), from_s, to_s, seconds))

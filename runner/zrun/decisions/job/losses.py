@@ -105,9 +105,12 @@ def is_rolled_back(job: Job, attempt: int, step: int) -> bool:
 def check_rollback(job: Job, event: AttemptStarted) -> str:
     """Return why the job must stop if the attempt has ignored its rollback, as a script that resumes itself may."""
     attempt = job.latest_attempt
-    # Where the attempt has resumed is judged only once it reports its first step.
-    if attempt is None or attempt.number != event.attempt or attempt.rollback_step is None or not event.first_step:
+    if attempt is None or attempt.number != event.attempt:
+        return ""  # a late report of an earlier attempt
+    if attempt.rollback_step is None:
         return ""
+    if not event.first_step:
+        return ""  # until its first step, the script may still load a checkpoint
 
     resumed_step = event.resumed_step or 0
     # An earlier step is acceptable if the attempt has `skipped` checkpoints that it could not load.

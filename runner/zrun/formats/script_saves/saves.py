@@ -111,7 +111,9 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
     own_folders = {pattern(folder) for folder in save.created_folders}
     required: Counter[str] | None = None
     for other in saves:
-        if not (other.finished and other.is_foreground and other.world_size == save.world_size):
+        # With another number of ranks, a complete save may have another number of shards.
+        is_comparable = other.finished and other.is_foreground and other.world_size == save.world_size
+        if not is_comparable:
             continue
         other_patterns = _patterns({path for path in other.layout if not other.is_side_file(path)})
         # Two saves are similar if they have a kind of file or of folder in common.

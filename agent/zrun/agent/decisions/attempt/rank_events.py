@@ -70,7 +70,7 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
         case RankEventKind.SAVE_FAILED:
             details = {key: note.get(key) for key in ("step", "error", "path", "disk_full")}
             record.save_failures = [*record.save_failures, {**details, "rank": rank}][-MAX_WARNINGS:]
-            _end_save(record, int(note.get("step") or 0), saved=False)
+            _close_save_request(record, int(note.get("step") or 0), saved=False)
 
         # The script's end, snapshots and stops
         case RankEventKind.FINISHED if not note.get("exit_code"):
@@ -120,7 +120,7 @@ def _take_process_group(record: AttemptRecord, worker: WorkerRecord, note: RankE
         worker.whole_groups.discard(code)
 
     worker.record_group(note)
-    _take_timeout(record, float(note.get("timeout_s") or 0.0))
+    _take_group_timeout(record, float(note.get("timeout_s") or 0.0))
     record.collective_limit_s = max(record.collective_limit_s, float(note.get("limit_s") or 0.0))
 
 
@@ -148,7 +148,7 @@ def _take_append(record: AttemptRecord, note: RankEvent) -> None:
         record.sizes_before_append.setdefault(path, int(note.get("size") or 0))
 
 
-def _take_timeout(record: AttemptRecord, seconds: float) -> None:
+def _take_group_timeout(record: AttemptRecord, seconds: float) -> None:
     """Record a process group's timeout, keeping the shortest."""
     if seconds > 0.0:  # 0 means unknown
         record.collective_timeout_s = min(seconds, record.collective_timeout_s or seconds)
@@ -182,7 +182,7 @@ def _take_script_save(record: AttemptRecord, note: RankEvent) -> None:
         expendable_steps=int(note.get("expendable_steps") or 0),
         origin=str(note.get("origin") or ""),
     )
-    _end_save(record, record.script_save.step)
+    _close_save_request(record, record.script_save.step)
 
 
 def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
@@ -199,9 +199,8 @@ def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
 
 def _take_pruned(record: AttemptRecord, note: RankEvent) -> None:
     deleted_steps = [int(old) for old in note.get("pruned") or []]
-    record.pruned_steps = [*(old for old in record.pruned_steps if old not in deleted_steps), *deleted_steps][
-        -MAX_PRUNED:
-    ]
+    deleted_earlier = [old for old in record.pruned_steps if old not in deleted_steps]
+    record.pruned_steps = [*deleted_earlier, *deleted_steps][-MAX_PRUNED:]
     record.checkpoints = [info for info in record.checkpoints if info.step not in deleted_steps]
 
 
@@ -219,10 +218,10 @@ def _take_checkpoint(record: AttemptRecord, note: RankEvent) -> None:
     # After a resume from an older checkpoint, a step whose checkpoint was deleted may be saved again.
     record.pruned_steps = [old for old in record.pruned_steps if old != step]
     record.checkpoints = [*(info for info in record.checkpoints if info.step != step), saved][-MAX_CHECKPOINTS:]
-    _end_save(record, step)
+    _close_save_request(record, step)
 
 
-def _end_save(record: AttemptRecord, step: int, *, saved: bool = True) -> None:
+def _close_save_request(record: AttemptRecord, step: int, *, saved: bool = True) -> None:
     """Close the open request for a save, if it was for this step or an earlier one.
 
     A failed save closes it too, so that the next request can be served.

@@ -26,7 +26,7 @@ def drive_groups(state: NodeState) -> None:
             record.groups.remove(group)
         # The group is over without having failed the attempt, so a rank's failure would otherwise go unmentioned.
         if (has_expired or group.script.finished) and not group.has_failed:
-            _warn_of_casualty(state, group)
+            _warn_of_failed_rank(state, group)
 
 
 def _has_failed(state: NodeState, group: SpawnedGroup) -> bool:
@@ -70,7 +70,7 @@ def _explains_script_failure(state: NodeState, group: SpawnedGroup) -> bool:
     return bool(group.failed_children)
 
 
-def _warn_of_casualty(state: NodeState, group: SpawnedGroup) -> None:
+def _warn_of_failed_rank(state: NodeState, group: SpawnedGroup) -> None:
     """Warn of the first rank that failed in a group whose script has carried on regardless."""
     failures = [failure_of(child, state.node, job_failing=False, why="") for child in group.failed_children]
     # A death by signal sorts before any exception, because the peers' exceptions usually follow from it.

@@ -42,7 +42,9 @@ def growth_to_blame(history: LimitHistory, now: float, *, in_step: bool) -> Grow
 
     for trend in track.trends(end_point, _BLAME_PARTS, NO_GROWTH * limit):
         outside_steps = not in_step and trend.lasted_s >= _STEPLESS_S
-        if trend.total_growth >= BLAME_SHARE * trend.initial_headroom and (outside_steps or spans_steps(track, trend)):
+        is_large_enough = trend.total_growth >= BLAME_SHARE * trend.initial_headroom
+        # Use also rises within one step, as in a forward pass. So during training, a leak must span several steps.
+        if is_large_enough and (outside_steps or spans_steps(track, trend)):
             # The last of the room may have gone after the last sample. Allow for two sampling intervals of growth.
             unsampled_growth = trend.per_s * (track.times[end_point] - track.times[end_point - 1]) * 2
             growth = history.describe(trend, least_room, _BLAME_PARTS)

@@ -51,7 +51,7 @@ def ls(where: str | None, as_json: bool) -> int:
     overtaken: written by an attempt that had already been replaced
     """  # noqa: D301 - click needs a real backspace character
     directory = resolve_directory(where)
-    rows = [*_list_unfinished(directory), *_rows(directory)]
+    rows = [*_rows_of_unfinished_saves(directory), *_rows(directory)]
     if as_json:
         console.put_json(rows)
     elif not rows:
@@ -223,7 +223,7 @@ def _rows(directory: StoragePath) -> list[dict[str, Any]]:
     ]
 
 
-def _list_unfinished(directory: StoragePath) -> list[dict[str, Any]]:
+def _rows_of_unfinished_saves(directory: StoragePath) -> list[dict[str, Any]]:
     """List the temporary directories of unfinished saves, which use space but are not checkpoints yet."""
     now = datetime.now(UTC).timestamp()
     # `list_unfinished` knows each directory's step and attempt, and `list_leftovers` its size and age.

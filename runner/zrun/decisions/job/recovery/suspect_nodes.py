@@ -36,12 +36,16 @@ def find_faulty_new_nodes(job: Job, attempt: AttemptRecord, incident: Incident) 
         for node in earlier.nodes
     }
     new_nodes = [node for node in attempt.nodes if node not in proven_nodes]
-    if not proven_nodes or attempt.started_at is not None:
-        return ()
+    if not proven_nodes:
+        return ()  # the job has run nowhere yet, so it may be at fault itself
+    if attempt.started_at is not None:
+        return ()  # the new nodes have not kept this attempt from starting
 
     failures = [failure for failure in incident.failures if failure.kind in _BEFORE_RANKS]
     nodes_by_failure = [_implicated_nodes(failure, new_nodes) for failure in failures]
-    return tuple(sorted({node for nodes in nodes_by_failure for node in nodes})) if all(nodes_by_failure) else ()
+    if not all(nodes_by_failure):
+        return ()  # some failure involves no new node, so leaving those out would not help
+    return tuple(sorted({node for nodes in nodes_by_failure for node in nodes}))
 
 
 def _implicated_nodes(failure: Failure, new_nodes: list[str]) -> list[str]:
@@ -81,9 +85,13 @@ def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...
 def decide_to_move(job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict) -> Decision | None:
     """Try a repeated failure on another node before blaming the data or the code. The extra attempt is free."""
     move = propose_move(job, incident)
-    # Moving takes a node to move to. Although it is free, it is offered only while the budget would allow a restart.
-    if move is None or not find_replacements(job) or not decide_by_budget(job, attempt, verdict.fault, "").restart:
+    if move is None:
         return None
+    if not find_replacements(job):
+        return None  # there is no node to move to
+    if not decide_by_budget(job, attempt, verdict.fault, "").restart:
+        return None  # although a move is free, it does not extend a budget that is used up
+
     reason = f"the same failure twice on {move.node}: moving its ranks to another node"
     steps = steps_to_synchronize(job, verdict.failure)
     return Decision(restart=True, reason=reason, nodes_to_exclude=(move.node,), move=move, sync_steps=steps)
