@@ -28,7 +28,7 @@ _BESIDE_WEIGHTS: Final = ("optimizer.pt", "optimizer.bin", "scheduler.pt", "sche
 
 
 def read(path: Path, *, only_model: bool) -> Any:
-    """Read a file, a DCP directory or a directory of weights. Raises ZrunError or OSError."""
+    """Read a file, a directory of torch.distributed.checkpoint (DCP) or one of weights. Raises ZrunError or OSError."""
     if path.is_file():
         return _read_file(path)
     if not path.is_dir():
@@ -95,6 +95,7 @@ def _read_shards(index: Path) -> dict[str, Any]:
     with torch_files.reporting_parse_errors(index):
         weight_map = json.loads(index.read_bytes())["weight_map"]
         for name in weight_map.values():
+            # A path could lead out of the checkpoint, and another index could lead back to this one.
             if Path(name).name != name or name.endswith(".json"):
                 raise ValueError(f"{name!r} is not a weight file in this directory")
         files = {name: _read_file(index.parent / name) for name in sorted(set(weight_map.values()))}

@@ -28,7 +28,7 @@ _POLL_S: Final = 0.03
 
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
-        return
+        return  # the channel to the terminal needs the run directory
     observers = Observers(patches, rank)
     channel: DebugChannel | None = None
 

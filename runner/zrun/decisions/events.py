@@ -32,6 +32,7 @@ class Submitted(_Event, frozen=True, tag="Submitted"):
     spec: dict[str, Any]
     run_dir: str
     fresh: bool = False
+    """It was launched with `--fresh`, and so ignores existing checkpoints."""
     shared: bool = False
     """The cluster serves several jobs, so this one can start on another node if the first does not respond."""
     policy: Policy = Policy.V1
@@ -57,6 +58,7 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     stopped_at: int | None = None
     """The step at which all its ranks have obeyed a stop request."""
     saved_at: int | None = None
+    """The newest step that its ranks have saved on request."""
     term_seen: bool = False
     """A SIGTERM, or another of `preempt.signals`, has come from outside zrun."""
     leaving_in_s: float | None = None
@@ -83,7 +85,9 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     devices: tuple[int, ...] | None = None
     """The GPUs that the job may use on the node; None means all."""
     labels: dict[str, str] = {}
+    """The values of `zrun agent --label`, by which `placement.labels` selects nodes."""
     networks: dict[str, str] = {}
+    """The address of each network interface, as in {"eth0": "10.0.0.1/24"}."""
 
     # Its answers, saved state and other observations
     common: CommonAnswer | None = None
@@ -115,7 +119,7 @@ class NodeGone(_Event, frozen=True, tag="NodeGone"):
 
 
 class NodeSilent(_Event, frozen=True, tag="NodeSilent"):
-    """The node has not reported for a full lease on the coordinator's stall-tolerant clock, or is proved down."""
+    """The node is proved down, or has not reported for a full lease. The coordinator's own stalls do not count."""
 
     node: str
     boot: str
@@ -174,6 +178,7 @@ class CheckpointCommitted(_Event, frozen=True, tag="CheckpointCommitted"):
     attempt: int
     step: int
     batch: str
+    """The id of that step's batch, such as `e2-s001840-7f3a9c21`."""
     path: str
     bytes: int
     seconds: float = 0.0
@@ -245,8 +250,9 @@ class RankPath(msgspec.Struct, frozen=True):
     ran_ahead: bool = False
     """They have only enqueued it, as on a GPU, so `where` may be after the line that called it."""
     where: str | None = None
+    """Their line in the script, such as `train.py:52`."""
     inside: str | None = None
-    """The library function below `where`."""
+    """The library function that this line has led to."""
     exited: bool = False
     """Their script has ended with code 0."""
 
@@ -259,9 +265,11 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     kind: str
     """The kind of hang, such as `stopped`, `early-exit` or `gil-held`."""
     provable: bool
+    """The evidence shows that waiting cannot help, as in a deadlock."""
     roll_call: str
     """The summary for the user: `3 of 4 ranks in all_reduce #17; rank 2 missing`."""
     because: list[str]
+    """The reasons for the suspicion, in words for the user."""
 
     # Where the job has stalled
     step: int | None = None
@@ -339,6 +347,7 @@ class Command(_Event, frozen=True, tag="Command"):
     within_s: float | None = None
     """For preempt: seconds until the processes must be gone."""
     options: dict[str, Any] = {}
+    """Details that depend on `what`, such as the "signal" behind a stop, or the new "spec" of a resume."""
 
 
 class DurationOver(_Event, frozen=True, tag="DurationOver"):
@@ -374,7 +383,7 @@ class NodeJoined(_Event, frozen=True, tag="NodeJoined"):
 
 
 class NodeStruck(_Event, frozen=True, tag="NodeStruck"):
-    """This node caused an attempt to fail."""
+    """This node caused an attempt to fail. That is a *strike*, and enough of them put the node in quarantine."""
 
     node: str
     why: str

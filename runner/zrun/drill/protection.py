@@ -8,7 +8,7 @@ The functions nest like this:
 
     in_keeper          forks the keeper
         only_drill     holds the folder's lock for the whole drill
-            protected  surrounds each run: keeps every file before it is changed, and restores it afterwards
+            protected  surrounds each run: backs up every file before it is changed, and restores it afterwards
 """
 
 import errno
@@ -190,6 +190,7 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
                 calls.close()
                 _require_restored(originals.journal, put_back(originals.journal, run_files_dir(folder, name)))
 
+    # If a file could not be backed up, the run was not allowed to change it. EFBIG says that it was too large.
     if (refusal := originals.refusal) is not None:
         hint = "give the script a new output folder, or put --run-dir on a disk with more room"
         if refusal.errno == errno.EFBIG:
@@ -200,12 +201,12 @@ def protected(folder: Path, name: str, exempt: Sequence[Path]) -> Iterator[Start
 
 
 def run_files_dir(folder: Path, name: str) -> Path:
-    """Return the folder that gets the files of the run `name`."""
+    """Return the folder to which the files that the run `name` has written are moved."""
     return folder / f"{name}-files"
 
 
 class UnprotectedError(UsageError):
-    """A file of the user's could not be kept, or could not be put back."""
+    """A file of the user's could not be backed up, or could not be put back."""
 
     exit_code = Exit.OWN_FAILURE
 
@@ -223,7 +224,7 @@ def _require_restored(journal: Journal, problems: Sequence[str]) -> None:
 def _end_descendants() -> None:
     """Wait for the run's remaining processes, and then kill them. They could still write through an open file."""
     kill_at = time.monotonic() + _LEFTOVERS_S
-    give_up_at = kill_at + _LEFTOVERS_S  # on storage that does not answer
+    give_up_at = kill_at + _LEFTOVERS_S  # a process that is blocked on storage can survive a kill
     while (survivors := psutil.Process().children(recursive=True)) and time.monotonic() < give_up_at:
         if time.monotonic() > kill_at:
             for process in survivors:

@@ -18,7 +18,10 @@ from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
 
 _FOR_RANKS: Final = frozenset(torchrun.PARSER.names) - {"max-restarts"}
-"""With one of these options, zrun stands in the place of torchrun."""
+"""With one of these options, such as `--nproc-per-node`, zrun stands in the place of torchrun.
+
+`--max-restarts` shows nothing, because it makes sense in front of a whole command too.
+"""
 
 
 class Form(Enum):
@@ -61,6 +64,7 @@ def choose_form(
         validate_command(translation.run)
     except Wrong:
         # A job could not run this, as with `python -c ...` or `time ...`. If a shell could, it runs as a child.
+        # A shell looks up a bare name in PATH, but a path must be executable.
         is_program = "/" not in program[0] or os.access(program[0], os.X_OK)
         return Form.LAUNCHER if is_program and not says_run else Form.RANKS
 

@@ -48,6 +48,7 @@ def _node_directives(spec: JobSpec) -> list[_Directive]:
     """Ask for the number of nodes, which is a range for an elastic job, and for particular hosts."""
     spares = spec.placement.spares
     nodes = str(spec.nodes_max + spares)
+    # Slurm allocates every host that is named, so a job with `hosts` gets no range.
     if spec.nodes_min < spec.nodes_max and not spec.placement.hosts:
         nodes = f"{spec.nodes_min + spares}-{nodes}"
 
@@ -69,9 +70,11 @@ def _resource_directives(spec: JobSpec, flags: Flags) -> list[_Directive]:
     directives: list[_Directive] = []
     if takes_whole_nodes := _takes_whole_nodes(spec, flags):
         directives.append(("--exclusive", None, "whole nodes: every CPU for the ranks"))
+    # sbatch rejects --cpus-per-task together with --cpus-per-gpu.
     if resources.cpus and "--cpus-per-gpu" not in flags:
         directives.append(("--cpus-per-task", str(resources.cpus), ""))
     elif not takes_whole_nodes and not flags.keys() & _CPU_OPTIONS:
+        # Nothing asks for CPUs, and by default all ranks of a shared node might get a single one.
         ranks = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else _gpus_per_node(spec, flags)
         directives.append(("--mincpus", str(ranks), "one per rank, unless the partition gives more"))
 
@@ -85,7 +88,7 @@ def _resource_directives(spec: JobSpec, flags: Flags) -> list[_Directive]:
 
 
 def _takes_whole_nodes(spec: JobSpec, flags: Flags) -> bool:
-    """A job shares its nodes if it says how many CPUs it needs, or asks for a few GPUs."""
+    """A job takes whole nodes, unless it says how many CPUs it needs, or asks for only a few GPUs."""
     if "--exclusive" in flags:
         return flags["--exclusive"] is None  # with a value, it shares nodes with the user's own jobs
     if spec.resources.cpus or flags.keys() & _CPU_OPTIONS:
@@ -97,6 +100,7 @@ def _gpus_per_node(spec: JobSpec, flags: Flags) -> int:
     """Return the number of GPUs that the options or the job file request on each node, or 0."""
     if gres := re.search(r"\bgpu(?::[^,:]+)??(?::(\d+))?(?:,|$)", flags.get("--gres") or ""):  # gpu[:TYPE][:COUNT]
         return int(gres[1] or 1)
+    # A node has one task, and `--gpus` counts over all nodes. A value may name a type, as in `a100:4`.
     for name, nodes in (("--gpus-per-node", 1), ("--gpus-per-task", 1), ("--gpus", spec.nodes_max)):
         if count := re.search(r"\d+$", flags.get(name) or ""):
             return math.ceil(int(count[0]) / nodes)

@@ -174,9 +174,10 @@ class HeartbeatsRead:
 
 @dataclass(frozen=True, slots=True)
 class MemberJoined:
-    """A process has joined a process group that the script has started (spawned.py)."""
+    """A process has joined a process group that the script has started, as with mp.spawn. It is now a *member*."""
 
     group: int
+    """The agent's number for the group."""
     rendezvous: str
     size: int
     rank: int
@@ -296,6 +297,7 @@ class OutlookChanged:
     """The signs that this node may soon lose its allocation, and with it the snapshots in its memory."""
 
     is_leaving: bool = False
+    """The node has been told to shut down."""
     is_out_of_touch: bool = False
     """The coordinator is known to be gone, or has been silent for so long that the lease would end."""
 

@@ -49,7 +49,8 @@ def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
 
     if group is not None:
         job.feed(e.MemberJoined(group, rendezvous or "", size, rank, pid, is_script_itself))
-    # Once a group is complete (`reported_group`), this file has the script report its subprocesses, for `follow_commands`.
+    # While this file exists, the script reports its subprocesses. `follow_commands` needs that once a group has taken
+    # the script's place in the node's reports.
     if state.record.reported_group is not None:
         with suppress(OSError):  # the shim reports a full disk
             spawned_group_path(attempt.paths.spool_dir).touch()
@@ -64,7 +65,7 @@ def report_ended(job: Job, attempt: Attempt, message: RankExit) -> None:
     record = job.machine.state.record
     child = record.child(message["pid"])
     if child is None or not child.alive:
-        return
+        return  # its group is forgotten, or its exit is known already
     if message["parent"] == record.worker(0).pid:
         _report_exit(job, attempt, child, message["exit_code"], message["signal"], message["at"])
     else:

@@ -1,8 +1,8 @@
 """Collects torch's flight recorder from each live rank, as JSON and as a table of which ranks are behind.
 
 The agent asks through each rank's heartbeat block, and the rank answers with a file in the node-local `spool_dir`.
-A rank with a blocked interpreter does not reply. Dumps that torch wrote itself
-on an NCCL timeout are pickles, which are copied but never loaded.
+A rank with a blocked interpreter does not reply, and is missing from the table. Dumps that torch wrote itself on an
+NCCL timeout are pickles, which are copied but never loaded.
 """
 
 import asyncio
@@ -52,6 +52,7 @@ async def collect(
 
     until = time.monotonic() + ANSWER_S
     for rank, path in answers.items():
+        # Wait for the file for as long as the rank may still write it. All ranks share one deadline.
         while not path.exists() and _is_alive(pids[rank]) and not leaving(rank) and time.monotonic() < until:  # noqa: ASYNC110 - polls for another process's file
             await asyncio.sleep(_POLL_S)
     dumps = {rank: path for rank, path in answers.items() if path.exists()}
@@ -103,6 +104,7 @@ def read(text: str) -> list[GroupFlight]:
 
     groups: dict[str, list[dict[str, Any]]] = {}
     for entry in entries:
+        # Sends and receives involve only two ranks, so they do not show who is behind in the group.
         if not entry.get("is_p2p"):
             name = ":".join(map(str, entry.get("process_group") or ("?",)))
             backend = str(entry.get("profiling_name", "?")).partition(":")[0]  # each counts its own collectives

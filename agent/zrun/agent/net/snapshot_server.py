@@ -5,7 +5,7 @@ The files of the job's checkpoints are served in the same way, for nodes that do
 
 After an exchange of nonces, each message is authenticated with the attempt's key. A client can ask for the list of
 snapshots, for a file's size, or for a range of its bytes. Each rank has two snapshot files, its *slots*, which it
-overwrites in turn.
+overwrites in turn. A slot is complete once it has its *seal*, a checksum.
 """
 
 import asyncio
@@ -42,6 +42,7 @@ class SnapshotCatalog:
     """One job's snapshots on this node. `folder` is its shim's /proc/PID/fd."""
 
     key: str
+    """The attempt's secret, which authenticates the messages."""
     folder: str
     checkpoints: Path | None = None
     writer_status: Path | None = None
@@ -70,14 +71,14 @@ class SnapshotCatalog:
         copies: list[PeerSnapshot] = []
         known = self._known
         self._known = {}
-        for rank, kinds in snapshots.list_snapshot_files(self.folder).items():
-            for kind in SNAPSHOT_SLOTS:
-                seal = snapshots.read_checksum(kinds[kind]) if kind in kinds else ""
-                slot = known.get(seal) or (snapshots.read_sealed(kinds[kind]) if seal else None)
+        for rank, paths in snapshots.list_snapshot_files(self.folder).items():
+            for slot_name in SNAPSHOT_SLOTS:
+                seal = snapshots.read_checksum(paths[slot_name]) if slot_name in paths else ""
+                slot = known.get(seal) or (snapshots.read_sealed(paths[slot_name]) if seal else None)
                 if slot is not None:
                     self._known[slot.seal] = slot
                     header = slot.header
-                    name = snapshots.snapshot_file_name(rank, kind)
+                    name = snapshots.snapshot_file_name(rank, slot_name)
                     copies.append(
                         PeerSnapshot(name, rank, int(header["attempt"]), int(header["step"]), slot.bytes, slot.seal)
                     )
@@ -88,8 +89,8 @@ class SnapshotCatalog:
         if "/" in name:
             inside = not name.startswith("/") and ".." not in name.split("/")
             return self.checkpoints / name if inside and self.checkpoints else None
-        rank, kind = snapshots.parse_label(name)
-        file = snapshots.list_snapshot_files(self.folder).get(rank, {}).get(kind)
+        rank, slot_name = snapshots.parse_label(name)
+        file = snapshots.list_snapshot_files(self.folder).get(rank, {}).get(slot_name)
         return Path(file) if file is not None else None
 
 
@@ -118,6 +119,7 @@ class SnapshotServer:
     ) -> None:
         """Serve exactly these snapshot and checkpoint directories and writers' status files, by attempt key."""
         existing = {catalog.key: catalog for catalog in self._catalogs.values()}
+        # Keep an unchanged catalog, because a new object would end its open connections.
         catalogs = [
             existing[key] if key in existing and existing[key].folder == folder else SnapshotCatalog(key, folder)
             for key, folder in folders.items()

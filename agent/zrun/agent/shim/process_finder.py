@@ -32,7 +32,7 @@ class ProcessFinder:
         self.cgroups = [JobCgroup(Path(folder)) for folder in inventory.cgroups]
         """The job's cgroup, and those that previous shims have left."""
         self.spared = {os.getpid(), *procfs.ancestors(os.getpid())}
-        """The pids that no search returns."""
+        """The pids that no search returns, so that the shim kills neither itself nor what has started it."""
         self._marked: set[Proc] = set()
         """The processes that are known to have ZRUN_MARK, whose environment need not be read again."""
         self.start_times: dict[int, int] = {}
@@ -62,7 +62,7 @@ class ProcessFinder:
         return {stat.proc for stat in map(procfs.read_stat, pids) if stat is not None and stat.alive}
 
     def _track(self, procs: set[Proc]) -> set[Proc]:
-        """Remember the processes, and return those that are not exempt."""
+        """Remember the processes' start times, and return those that are not `spared`."""
         for proc in procs:
             # Move the pid to the end, so that the pids that were seen longest ago are dropped first.
             self.start_times.pop(proc.pid, None)

@@ -31,6 +31,7 @@ def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
     for frame in frames.callers(innermost):
         module = frames.module_of(frame)
         is_foreign = module.partition(".")[0] in _NEVER_OWN and not is_user_module(module)
+        # Generated code, with a file name such as "<string>", has no source in which to look for loops.
         if is_foreign or frame.f_code.co_filename.startswith("<"):
             continue
         scope = syntax.source_of(frame.f_code.co_filename).scope_of(frame.f_code)
@@ -49,13 +50,14 @@ def find_nest(
     `reads_loader` tells that from a header's lines. Raises RefusalError if the nest could not be entered again.
     """
     loops = loops_around(innermost)
+    # This drops a loop such as `for optimizer in optimizers: optimizer.step()`, which is only a part of one step.
     if around_backward:
         loops = [(frame, loop) for frame, loop in loops if (id(frame), loop) in around_backward]
     if not loops:
         return None
 
-    reading = ((frame, loop) for frame, loop in loops if reads_loader(frame.f_code, syntax.header_lines(loop)))
-    step_frame, step_loop = next(reading, loops[-1])
+    loader_loops = ((frame, loop) for frame, loop in loops if reads_loader(frame.f_code, syntax.header_lines(loop)))
+    step_frame, step_loop = next(loader_loops, loops[-1])
     # The package that has the step loop counts as the script's own code. `stack` has only the frames of such code.
     own = OwnCode(frames.module_of(step_frame).partition(".")[0])
     stack = own.frames(step_frame)
@@ -118,20 +120,24 @@ def _find_obstacle(nest: Nest, number: int, frame: FrameType) -> str | None:
     if loop.body[0].lineno in syntax.header_lines(loop):
         return "has its body on the line of its header"
     if not isinstance(loop, ast.For):
-        return None
+        return None  # the remaining checks concern an iterator, and a `while` loop has none
     if hidden := headers.find_hidden_iterator(loop, frame.f_globals | frames.variables_of(frame)):
         return f"uses itertools.{hidden}(), whose position cannot be seen"
 
     header = nest.headers[number]
-    assigned = syntax.stored_names(loop.body)
-    targets = syntax.stored_names([loop.target])
+    assigned_in_body = syntax.stored_names(loop.body)
+    loop_variables = syntax.stored_names([loop.target])
     encloses_step_loop = number + 1 < len(nest.levels)
     # A restart recognizes the saved iteration by the loop's variables, so they must keep the header's values.
-    if encloses_step_loop and (reused := targets & assigned):
+    if encloses_step_loop and (reused := loop_variables & assigned_in_body):
         return f"assigns its own variable {min(reused)} again"
 
-    stored = (node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
-    changed = (header.variables & (assigned | targets)) | (header.attributes & {node.attr for node in stored})
+    assigned_attributes = (
+        node for node in ast.walk(loop) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+    )
+    changed = (header.variables & (assigned_in_body | loop_variables)) | (
+        header.attributes & {node.attr for node in assigned_attributes}
+    )
     # A restart evaluates an inner header with the saved variables, as in `for i in range(n): n -= 1`.
     if number > 0 and changed:
         return f"changes {min(changed)}, on which its header depends"

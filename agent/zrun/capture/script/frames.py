@@ -19,7 +19,7 @@ from zrun.capture.script import liveness, syntax
 from zrun.watch.script_hooks import RUNNER
 
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
-"""On 3.10, a trace function cannot read a frame's variables without keeping them alive."""
+"""3.10 is missing: there, a trace function that reads a frame's variables keeps their tensors from being freed."""
 _CONSTANTS: Final = frozenset({type(None), bool, int, float, str})
 _METHOD_SUFFIX: Final = "[method]"
 _COPIES_VARIABLES: Final = sys.version_info < (3, 13)
@@ -80,10 +80,11 @@ def _may_have_state(method: Any) -> bool:
     if type(method) is not FunctionType:
         is_python_descriptor = type(getattr(type(method), "__get__", None)) is FunctionType
         return is_python_descriptor or hasattr(type(method), "cache_info")
+    # A default such as `seen=[]` keeps its contents from one call to the next.
     defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
-    has_objects = any(type(default) not in _CONSTANTS for default in defaults)
+    has_object_default = any(type(default) not in _CONSTANTS for default in defaults)
     has_closure = any(name != "__class__" for name in method.__code__.co_freevars)  # super() adds `__class__`
-    return has_objects or bool(vars(method)) or has_closure
+    return has_object_default or bool(vars(method)) or has_closure
 
 
 def _assign_to_class(kind: type, changes: dict[str, Any]) -> None:
@@ -104,7 +105,7 @@ def check_python() -> None:
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and those below it on the stack, down to the script's first."""
+    """Yield a frame, its caller and so on, without zrun's module that has started the script (RUNNER)."""
     while frame is not None and module_of(frame) != RUNNER:
         yield frame
         frame = frame.f_back
@@ -154,16 +155,16 @@ def _assign_and_read(frame: FrameType, changes: dict[str, Any]) -> dict[str, Any
 
     variables = frame.f_locals
     variables.update(changes)
-    snapshot = dict(variables)
+    copied_variables = dict(variables)
     if is_copy:
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
         variables.clear()  # it would keep this step's tensors alive
-    return snapshot
+    return copied_variables
 
 
 @functools.cache
 def _line_that_keeps_locals(code: CodeType, file: str) -> int:
-    """Return a line that assigns the result of `locals()` or passes it on, or 0 if there is none."""
+    """Return a line such as `config = locals()` or `log(locals())`, or 0 if the function has none."""
     if {"locals", "vars"}.isdisjoint(code.co_names):
         return 0
     # If the source does not have this function, an empty statement takes its place, and nothing is found.

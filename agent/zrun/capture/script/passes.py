@@ -3,8 +3,9 @@
 A *pass* lasts from `iter(loader)` to the last batch. Its LoopPass has a `reader`, which counts the batches.
 
 Say that `for index, batch in enumerate(loader)` was saved after 40 batches. After a restart, `restore` moves a new
-iterator, the *successor*, to that place. But `enumerate` still holds the script's iterator, and is at 0. So that
-iterator first returns 40 *stand-in* batches, for which the loop skips its body, and then the successor's batches.
+iterator, the *replacement*, to that place. But `enumerate` still holds the script's iterator, and is at 0. So that
+iterator first *serves* 40 *stand-in* batches, for which the loop skips its body, and then the replacement's batches.
+The last few stand-ins are the batches that came just before the save, and all earlier ones repeat the oldest of those.
 
 A RefusalError says that the loop cannot be resumed exactly.
 """
@@ -61,6 +62,7 @@ class Passes:
         """Names a restored pass that has not given the saved batch again."""
         self.before_read: Callable[[Any, LoopPass], None] | None = None
         """During a resume, it is called before each read, with the iterator and its pass."""
+
         self._rank = rank
         self._guard = Guard.with_error_handler(self._fail)
         self._live_passes: weakref.WeakValueDictionary[int, LoopPass] = weakref.WeakValueDictionary()
@@ -116,7 +118,7 @@ class Passes:
             self._note_read(loop_pass)
             return loop_pass.stand_ins.serve()
 
-        # After a resume, the script may still hold its own iterator, while the `replacement_iterator` has the saved position.
+        # After a resume, the script may still hold its own iterator, while the replacement has the saved position.
         source = iterator if loop_pass.replacement_iterator is None else loop_pass.replacement_iterator
         if loop_pass.reader is None or not self.is_on:  # a pass that has ended has no reader
             return original(source)
@@ -128,7 +130,8 @@ class Passes:
             loop_pass.reader = None
             loop_pass.loader = None  # with persistent workers, the loader would close a reference cycle
             raise
-        # The *premises* are the loader's settings that must not change during the pass. `state_of` checks them.
+        # A resume would begin this pass again with the latest settings, such as a sampler's weights. Note them after
+        # the first batch, so that `state_of` can refuse a pass during which they have changed.
         if loop_pass.fixed_loader_settings is None:
             with self._guard:
                 loop_pass.fixed_loader_settings = premises_of(loop_pass.loader)
@@ -161,9 +164,9 @@ class Passes:
         if loader.num_workers > 1 and not getattr(loader, "in_order", True):
             raise RefusalError(f"the DataLoader of {type(loader.dataset).__name__} has in_order=False")
         if loop_pass.fixed_loader_settings is not None:
-            for premise, value in premises_of(loader).items():
-                if value != loop_pass.fixed_loader_settings.get(premise):
-                    raise RefusalError(f"training changes {premise}")
+            for setting, value in premises_of(loader).items():
+                if value != loop_pass.fixed_loader_settings.get(setting):
+                    raise RefusalError(f"training changes {setting}")
 
         # The generators' states are converted to their stored form only at the pass's first save.
         if isinstance(loop_pass.rng_before_first_read, GlobalStates):
@@ -215,7 +218,7 @@ class Passes:
         self._is_restoring = True
         try:
             # Get a new iterator that stands after the saved batch, and the last few batches before that place.
-            successor, recent = replay_pass(reader, loader, state)
+            replacement, recent_batches = replay_pass(reader, loader, state)
         finally:
             self._is_restoring = False
         self._check_replay(reader, loader, saved_batches=state["reader"]["batches"])
@@ -224,12 +227,12 @@ class Passes:
         loop_pass.fixed_loader_settings = premises_of(loader) if reader.batches else None
         loop_pass.saved_pass_index = number
         if serves:
-            loop_pass.stand_ins = StandIns(reader.batches, recent)
+            loop_pass.stand_ins = StandIns(reader.batches, recent_batches)
 
         if iterator is None:
-            iterator = successor
-        elif iterator is not successor:
-            loop_pass.replacement_iterator = successor
+            iterator = replacement
+        elif iterator is not replacement:  # with persistent workers, torch returns the same iterator again
+            loop_pass.replacement_iterator = replacement
         self._count += 1
         self._live_passes[self._count] = loop_pass
         vars(iterator)[_ATTRIBUTE] = loop_pass

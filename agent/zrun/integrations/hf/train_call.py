@@ -145,6 +145,8 @@ class TrainCall:
         """Create the `loop`, and have the ranks agree on zrun's `state`, a `checkpoint` of Trainer's, or neither."""
         trainer = self.trainer
         searches_hyperparameters = getattr(trainer, "hp_search_backend", None) is not None
+        # Leave the call alone if the feature is off, if the script has passed `resume_from_checkpoint=False`, or in a
+        # hyperparameter search, where every trial is a training of its own.
         if not is_on("trainer-resume") or self._requested is False or searches_hyperparameters:
             return ResumeSource()
 
@@ -194,30 +196,30 @@ class TrainCall:
         train further from its final checkpoint.
         """
         rank = current_rank()
-        plan = None
+        loop_plan = None
         guard = Guard("the check for a finished training", rank.warn)
         with guard:
-            plan = read_plan(values, self.trainer.args)
-        if plan is None:
+            loop_plan = read_plan(values, self.trainer.args)
+        if loop_plan is None:
             return values  # zrun does not know what the values of this version of Trainer mean
 
         is_finished = False
         if self.loop is not None:
             # zrun's own state may be that of the last step.
-            is_finished = self.loop.plan(plan, loader)
+            is_finished = self.loop.plan(loop_plan, loader)
             # If the global batch has changed, the remaining steps may need another number of epochs.
-            plan = self.loop.resize.adapt_plan(plan)
+            loop_plan = self.loop.resize.adapt_plan(loop_plan)
         if self._trainer_checkpoint and rank.attempt > 1:
             # The restart loads Trainer's checkpoint instead of zrun's state, so that checkpoint decides.
             with guard:
-                is_finished = is_final_checkpoint(self.trainer, self._trainer_checkpoint, plan.max_steps)
+                is_finished = is_final_checkpoint(self.trainer, self._trainer_checkpoint, loop_plan.max_steps)
 
         # In two cases, `trainer.state.num_train_epochs` will be wrong: it gets the 0 below, or it is loaded from zrun's
         # temporary folder. The script must see the real number, so `model_loaded` puts it back.
         if is_finished or self._restores_zrun_state:
-            self._epochs_to_put_back = plan.epochs
+            self._epochs_to_put_back = loop_plan.epochs
         # The first of Trainer's values is the number of epochs.
-        return (0 if is_finished else plan.epochs, *values[1:])
+        return (0 if is_finished else loop_plan.epochs, *values[1:])
 
     def model_loaded(self) -> None:
         """Have the verifier compare the loaded weights with the saved ones, and reload them if they differ."""

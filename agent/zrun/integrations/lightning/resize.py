@@ -62,7 +62,7 @@ class FitResize:
         """The epoch and the accumulation for which the resizer was last given the batching."""
 
     def expect_checkpoint(self, record: dict[str, Any] | None) -> None:
-        """Take the position that the method `record` returned when Lightning wrote this checkpoint, if there is one."""
+        """Load the position that was recorded with this checkpoint. `record` is None if zrun has recorded none."""
         if record is not None:
             self.from_checkpoint = True
             self.resizer.load(record, record["step"])
@@ -80,7 +80,7 @@ class FitResize:
         self._set_extra_steps(0)
         total = trainer.estimated_stepping_batches
         self._planned_steps = int(total) if 0 < total < math.inf else None
-        # There is no limit to move if the number of epochs ends the training, rather than `max_steps`.
+        # If `max_steps` ends the training, it must move by the shift. A number of epochs needs no change.
         step_limit = self._planned_steps if total == trainer.max_steps else None
 
         batching = self._describe_batching()
@@ -133,6 +133,7 @@ class FitResize:
         position = self.resizer.position
         counters = self._trainer.fit_loop.epoch_loop.batch_progress.current
         batches = position.batches
+        # A save at an epoch's end is recorded as batch 0 of the next epoch, while Lightning still counts the old one.
         is_saved_at_epoch_end = counters.processed and not saved.batches
         if is_saved_at_epoch_end:  # Lightning had not reset its counters yet, so they must show a whole epoch
             batches = position.batching.length or counters.processed

@@ -57,7 +57,7 @@ class FrameworkSaveLog:
         The first record is needed because the framework deletes older checkpoints before it returns. After a kill at
         that moment, the ledger might otherwise name only deleted checkpoints.
 
-        `describe` returns the records' other fields. Its "after_stop" marks a save made after a stop signal.
+        `describe` returns the records' other fields.
         `lasting` says that the save goes among the framework's other checkpoints, so it can replace an extra save.
         """
         path = self._guard.wrap(find_path)()
@@ -75,19 +75,24 @@ class FrameworkSaveLog:
         previous_stamp = self._catalog.stamp(path)
         self._identity.record("saving", path=path, stamp=previous_stamp, **fields)
         yield
+
         if staged is not None:
             staged.when_published.append(functools.partial(self._saved, path, previous_stamp, fields))
             return
+
         self._saved(path, previous_stamp, fields)
+        # After a stop signal, the script's handler may save in the middle of a step. That replaces no extra save.
         if lasting and not fields["after_stop"]:
             self._regular = _RegularSave(path, step or self._format.to_candidate(Path(path)).step, previous_stamp)
             self._guard.wrap(self.delete_superseded_extras)()
 
     def _saved(self, path: str, previous_stamp: Stamp | None, fields: dict[str, Any]) -> None:
-        # An unchanged stamp means that the save is still being written in the background. A remote one has no stamp.
+        # A new stamp shows that the files were written, and a remote save has no stamp to check. Any other save is
+        # still being written in the background, and keeps only its record "saving".
         if (after := self._catalog.stamp(path)) != previous_stamp or "://" in path:
             self._identity.record("saved", path=path, stamp=after, **fields)
             self._catalog.add(Path(path), fields, ended_at=time.monotonic())
+            # Record the training's output folder for later launches.
             sources.writes_to(Path(path).parent)
 
     def delete_superseded_extras(self) -> None:
@@ -99,9 +104,9 @@ class FrameworkSaveLog:
             return
         path, step, previous_stamp = self._regular
         if names := self._extras.superseded_by(path, step):
-            # `pause_file_tracking` keeps these file operations from being taken for the script's.
             with in_phase(self._rank, Phase.SAVE), self._extras.pause_file_tracking(), suppress(OSError):
                 checkpoint = chooser.inspect_candidate(self._format.find_defect, Candidate(Path(path), step))
+                # With its old stamp, an intact checkpoint would only be the one that the save is about to overwrite.
                 if self._catalog.stamp(path) != previous_stamp and not checkpoint.defect:
                     self._extras.delete(names, step)
                     self._regular = None

@@ -37,6 +37,7 @@ class ExtraSaver(Saver):
         if request is StopKind.NONE or step is None:
             return SaveStatus.NOT_SAVED
         adapter = self._make_adapter()
+        # The framework's save needs every rank, so all skip it if one cannot take part.
         if self.on_any_rank(not adapter.enabled):
             return SaveStatus.NOT_SAVED
 
@@ -54,4 +55,5 @@ class ExtraSaver(Saver):
         return SaveStatus.SAVED
 
     def on_any_rank(self, own: bool) -> bool:
+        """Return whether any rank has passed True. Collective."""
         return self._after.on_any_rank(own)

@@ -20,7 +20,7 @@ _SPACING: Final = (math.sqrt(5) - 1) / 2
 _DEVICES: Final = {"cpu", "cuda", "xpu", "mps"}
 
 Digest = dict[str, str]
-"""By name, a tensor's local shape and its samples as float32 in hexadecimal, such as `4x8:0000803f…`."""
+"""Each tensor's *entry*, by name: its local shape and its samples as float32 in hexadecimal, as in `4x8:0000803f…`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,11 @@ class DigestComparison:
 
 
 def take(tensors: Mapping[str, Any], limit: int | None = MAX_TENSORS) -> Digest:
-    """Sample this rank's part of the tensors, with one transfer per device and dtype. Unusual tensors are left out."""
+    """Sample this rank's part of the tensors, with one transfer per device and dtype.
+
+    Of more than `limit` tensors, only every n-th is sampled. A change in the others goes unnoticed, as does one in a
+    tensor that has no `readable_part`.
+    """
     if not tensors:
         return {}
     import torch
@@ -57,13 +61,14 @@ def take(tensors: Mapping[str, Any], limit: int | None = MAX_TENSORS) -> Digest:
 
 
 def _positions(size: int) -> list[int]:
+    """Return the flat indices to sample in a tensor of `size` elements. For 100, they begin with 30, 92 and 54."""
     if size <= _SAMPLES:
         return [index % size for index in range(_SAMPLES)]
     return [int((index + 0.5) * _SPACING % 1 * size) for index in range(_SAMPLES)]
 
 
 def readable_part(tensor: Any) -> Any:
-    """Return the plain tensor that holds this rank's values, or None."""
+    """Return the dense float tensor with this rank's values, or None, as for a quantized, meta or freed tensor."""
     import torch
 
     tensor = live_objects.local_part(tensor)
@@ -80,7 +85,7 @@ def _encode(values: list[float]) -> str:
 
 
 def compare(recorded: Digest, live: Digest, *, named: bool = True) -> DigestComparison:
-    """Compare two digests. Unless the tensors are `named`, their keys are positions, and their order may change."""
+    """Compare two digests. Unless the tensors are `named`, their keys only number them, and their order may change."""
     return _compare_by_name(recorded, live) if named else _compare_in_any_order(recorded, live)
 
 
@@ -99,24 +104,24 @@ def _compare_by_name(recorded: Digest, live: Digest) -> DigestComparison:
 
 def _compare_in_any_order(recorded: Digest, live: Digest) -> DigestComparison:
     """A tensor without an equal differs if a live one of its shape is left over, and is missing otherwise."""
-    accepted = {position: _accepted(entry, live.get(position)) for position, entry in recorded.items()}
+    accepted = {key: _accepted(entry, live.get(key)) for key, entry in recorded.items()}
     all_accepted = set[str]().union(*accepted.values())
     left_over_by_shape: dict[str, list[str]] = defaultdict(list)
-    for position, entry in live.items():
+    for key, entry in live.items():
         if entry not in all_accepted:
-            left_over_by_shape[_shape(entry)].append(position)
+            left_over_by_shape[_shape(entry)].append(key)
 
     comparison = DigestComparison()
     live_entries = set(live.values())
-    for position, entry in recorded.items():
-        if accepted[position] & live_entries:
-            comparison.equal.append(position)
+    for key, entry in recorded.items():
+        if accepted[key] & live_entries:
+            comparison.equal.append(key)
         elif left_over := left_over_by_shape[_shape(entry)]:
-            counterpart = position if position in left_over else left_over[0]
+            counterpart = key if key in left_over else left_over[0]
             left_over.remove(counterpart)
-            comparison.different[position] = counterpart
+            comparison.different[key] = counterpart
         else:
-            comparison.missing.append(position)
+            comparison.missing.append(key)
     return comparison
 
 

@@ -38,13 +38,13 @@ class ScriptSteps(RepeatedSteps):
     def judge(self, comparison: StepComparison) -> Result | None:
         is_loss_compared = Part.LOSSES in comparison.compared_parts
         is_loss_identical = Part.LOSSES in comparison.identical_parts
-        # Most scripts restore no random generator, and many need none. So other random numbers count only if the loss
-        # was compared and is not exactly as before.
+        # Most scripts restore no random generator, and many need none. So ignore other random numbers if the loss is
+        # identical despite them, or if there is no loss to show that they matter.
         if is_loss_identical or not is_loss_compared:
             comparison.changes = [change for change in comparison.changes if change.part is not Part.GENERATORS]
 
-        # Equal samples alone do not verify a resume. The loss must be identical, or else within its tolerance while the
-        # generators could be checked too. A difference is always reported.
+        # Report a difference, an identical loss, or a loss within its tolerance if the generators could be checked too.
+        # Anything less, such as equal samples alone, does not verify a resume.
         is_conclusive = comparison.changes or is_loss_identical or (is_loss_compared and self._can_check_generators)
         return super().judge(comparison) if is_conclusive else None
 

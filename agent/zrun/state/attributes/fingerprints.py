@@ -78,7 +78,8 @@ class Fingerprinter(Walker):
         # The base class tells which object this is, usually by its id, and so notices only that it was replaced.
         identity = super().of_object(value, budget, nesting)
         # That is enough for an object in `paths`: the walk has entered it, and fingerprints each attribute separately.
-        # For a random generator, the base class has included the state.
+        # For a random generator, the base class has included the state. Once `nesting` is used up, deeper changes go
+        # unnoticed.
         if id(value) in self.paths or is_random_generator(value) or not nesting:
             return identity
 

@@ -53,6 +53,7 @@ def _files_of(name: str) -> list[Path]:
         if Path(name).is_dir():
             return list(Path(name).glob("*.safetensors"))
         if hub_cache is not None:
+            # The cache keeps "Qwen/Qwen3-8B" in the folder models--Qwen--Qwen3-8B.
             return list(Path(hub_cache, "--".join(["models", *name.split("/")])).glob("snapshots/*/*.safetensors"))
     except OSError:
         pass  # the weights are then stored, like those of any other model

@@ -114,7 +114,7 @@ def _match_model(draft: _ManifestDraft, component: str, model: ModuleIndex) -> N
     for key, entry in saved.items():
         renamed = _rename(key, strip, add)
         if renamed not in zrun_names and _is_obsolete(renamed, model):
-            continue
+            continue  # such as an old BERT's `position_ids`, which would otherwise be reported as a mismatch
         name = zrun_names.get(renamed, prefix + renamed)
         if name not in draft.tensors:
             draft.tensors[name] = entry
@@ -247,6 +247,7 @@ def _assign_parameter(draft: _ManifestDraft, component: str, key: object, parame
         # These fields always have their parameter's shape, so another shape means another parameter.
         if entry.shape != shape and field in ("exp_avg", "momentum_buffer", "square_avg", "sum"):
             return False
+        # As in torch's load_state_dict(), a moment takes the dtype of the weight that is updated, but `step` does not.
         if entry.shape == shape and field != "step":
             draft.cast(name, "F32" if parameter in draft.with_master else dtype)
     return True

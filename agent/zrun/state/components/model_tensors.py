@@ -38,14 +38,14 @@ def model_shards(component: str, model: ModuleIndex, without: Container[str] = (
 
         # DDP keeps synced parameters equal, and overwrites broadcast buffers with those of its first rank.
         if name in model.ddp_synced_parameters:
-            copies = Replication.EQUAL
+            replication = Replication.EQUAL
         elif name in model.ddp_broadcast_buffers:
-            copies = Replication.FIRST
+            replication = Replication.FIRST
         else:
-            copies = Replication.OWN
+            replication = Replication.OWN
         # This is usually the tensor itself, but a quantized weight keeps its data in several inner tensors.
         for key, inner in inner_tensors(f"{component}/{name}", tensor).items():
-            shards.append(make_shard(key, inner, copies))
+            shards.append(make_shard(key, inner, replication))
     return shards
 
 

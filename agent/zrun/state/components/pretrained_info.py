@@ -15,16 +15,16 @@ def describe_pretrained(index: ModuleIndex) -> dict[str, dict[str, Any]]:
     the keys of `_describe_adapters`.
     """
     descriptions = {}
-    covered: tuple[str, ...] = ()
+    described_prefixes: tuple[str, ...] = ()
     for name, module in index.modules.items():
-        if name.startswith(covered):
-            continue
+        if name.startswith(described_prefixes):
+            continue  # it is inside a described model, like the LlamaModel in a LlamaForCausalLM
         base = module.get_base_model() if _is_a(module, "PeftModel") else module  # type: ignore[operator]
         if not _is_a(base, "PreTrainedModel"):
             continue
 
         prefix = f"{name}." if name else ""
-        covered += (prefix,)
+        described_prefixes += (prefix,)
         trained = [
             key.removeprefix(prefix)
             for key, parameter in index.parameters.items()
@@ -77,6 +77,7 @@ def _describe_adapters(model: Any, base: Any, trained: list[str]) -> dict[str, A
     return {
         "adapters": json.loads(json.dumps(configs, default=sorted)),  # the names of modules are sets
         "injected": model is base,
+        # An adapter's parameter has the adapter's name in its key, like "default" in `q_proj.lora_A.default.weight`.
         "also_trained": [key for key in trained if configs.keys().isdisjoint(key.split("."))],
         "base_source": _find_source(base),
     }

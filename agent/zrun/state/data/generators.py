@@ -52,6 +52,7 @@ class _GeneratorSearch(Walker):
 
 
 def _is_collection(value: Any) -> bool:
+    """Whether to search the value's items. A custom mapping is searched by its attributes, like any other object."""
     is_mapping = isinstance(value, Mapping) and type(value).__module__ in {"builtins", "collections"}
     return is_mapping or isinstance(value, (list, tuple))
 
@@ -68,8 +69,8 @@ def find_generators(*roots: Any, excluded: Any = None) -> list[Any]:
     generators = search.generators(roots)
 
     # Of a ConcatDataset with 200 parts, the search has seen only 50. If these have generators, the others probably do
-    # too. So look at the containers on the way to each generator (its `holders`), pick those that the search has `partly_examined_values`
-    # short, and search their items again with the higher limit.
+    # too. So look at the containers on the way to each generator (its `holders`). Search those that were only partly
+    # examined again, with the higher limit.
     long_containers = {
         holder.path: holder.value
         for entry in generators
@@ -113,5 +114,5 @@ def set_state(generator: Any, state: Any) -> None:
         generator.setstate(state)
     elif hasattr(generator, "bit_generator"):
         generator.bit_generator.state = state
-    elif generator is not None:
+    elif generator is not None:  # torch's, or NumPy's RandomState; None is an attribute that holds no generator yet
         generator.set_state(state)

@@ -32,10 +32,14 @@ class Plans:
     """The batch sampler: makes plans as far ahead as DataLoader prefetches, and remembers them until data arrives."""
 
     def __init__(self, plan: Callable[[int], BatchPlan | None], ordinal_done: int) -> None:
-        """`plan` returns the next batch after an ordinal, or None if the data is exhausted."""
+        """An *ordinal* is a batch's number, from 1. With an `ordinal_done` of 40, reading continues after batch 40.
+
+        The function `plan` returns the next batch after an ordinal, or None if the data is exhausted.
+        """
         self._plan = plan
         self._last_ordinal = ordinal_done
         self._in_flight: deque[BatchPlan] = deque()
+        """The plans that DataLoader has asked for, and whose data has not arrived yet."""
         self._unrequested: BatchPlan | None = None
         """The next plan, if it was made before DataLoader has asked for it."""
 

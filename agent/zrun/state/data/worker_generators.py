@@ -59,7 +59,11 @@ def find_global() -> dict[str, Any]:
 
 
 def _named(candidates: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Give each generator a name that it has in another attempt too: its place, its class and a number."""
+    """Give each (place, generator) a name that it has in another attempt too, such as "dataset:PCG64:0".
+
+    The global generators are left out, because `find_global` names them. So are those whose state cannot be read, which
+    a resume therefore does not restore.
+    """
     by_name = {}
     seen = set(map(id, find_global().values()))
     counts: Counter[str] = Counter()

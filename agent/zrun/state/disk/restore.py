@@ -72,7 +72,6 @@ class Restorer:
                 candidate, partial(self._load, candidate.place, train_state, fingerprint)
             )
             if reason is None:
-                # `read_or_fail_attempt` retries once, and then raises UnreadableError.
                 progress = reads.read_or_fail_attempt(
                     candidate.path, partial(self._finish, candidate.place, train_state)
                 )
@@ -84,7 +83,7 @@ class Restorer:
         # checkpoints from before it are then *overtaken*, or abandoned. Otherwise, starting over would lose work.
         may_start_over = started_fresh and all(candidate.state == "overtaken" for candidate in candidates)
         if skipped and not may_start_over:
-            listed = "; ".join(f"{parse_location(skip['path']).name}: {skip['reason']}" for skip in skipped)
+            listed = "; ".join(f"{parse_location(entry['path']).name}: {entry['reason']}" for entry in skipped)
             raise CheckpointError(
                 f"checkpoints exist in {directory}, but none is valid ({listed})",
                 hint=FRESH_HINT,
@@ -101,7 +100,7 @@ class Restorer:
     def _load(self, path: StoragePath, train_state: TrainState, fingerprint: dict[str, Any]) -> ReadOutcome:
         """Load one checkpoint in place. The ranks agree on the outcome after its manifest, and after its tensors."""
         manifest = None
-        failure = None
+        own_failure = None
         mismatches = []
         error_number = 0
         try:
@@ -112,9 +111,10 @@ class Restorer:
             self._manifest = stored if manifest is stored else None
             mismatches = find_differences(train_state.layout(), fingerprint, manifest, self._allowed)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
-            failure = str(error)
+            own_failure = str(error)
             error_number = read_errors.transient_errno(error)
-        reason, errnos = self._agreement.agree(failure, error_number)
+        # `reason` is the same on every rank, and is None only if none has failed.
+        reason, errnos = self._agreement.agree(own_failure, error_number)
         if reason is not None or manifest is None:
             return ReadOutcome(reason, errnos)
 
@@ -124,38 +124,40 @@ class Restorer:
             path, [difference for difference in mismatches if difference.key not in fresh_components]
         )
         # The remaining mismatches are allowed. Each names the parts that must then not be loaded.
-        skip = frozenset(name for difference in mismatches for name in difference.names_to_skip)
-        return self._load_tensors(path, manifest, train_state, skip)
+        names_to_skip = frozenset(name for difference in mismatches for name in difference.names_to_skip)
+        return self._load_tensors(path, manifest, train_state, names_to_skip)
 
     def _load_tensors(
         self, path: StoragePath, manifest: Manifest, train_state: TrainState, skip: frozenset[str]
     ) -> ReadOutcome:
         """Load the state, except for the parts in `skip`. No rank raises before all have agreed on the outcome."""
-        failure = None
+        own_failure = None
         error_number = 0
         damaged = False
-        lacking: list[str] = []
+        missing_tensors: list[str] = []
         try:
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
                 # During the load, the reader adds the omitted frozen tensors that it cannot find.
-                source.missing_tensors = lacking
+                source.missing_tensors = missing_tensors
                 train_state.load(source, skip)
         except (OSError, CheckpointError) as error:
-            failure = str(error)
+            own_failure = str(error)
             damaged = isinstance(error, DamagedError)
             error_number = read_errors.transient_errno(error)
         except Exception as error:  # from a device or the script's load_state_dict(); the other ranks are waiting
-            failure = f"{type(error).__name__}: {message_of(error)}"
+            own_failure = f"{type(error).__name__}: {message_of(error)}"
             error_number = read_errors.RAISED
 
-        reason, errnos = self._agreement.agree(failure, error_number)
+        reason, errnos = self._agreement.agree(own_failure, error_number)
         # A failure without an error number means that the checkpoint itself is at fault.
         if reason is not None and not errnos:
             self._mark_if_damaged(path, manifest, reason, damaged=damaged)
-        # If the checkpoint omits frozen weights, the ranks check together that none of those is lacking.
+        # If the checkpoint omits frozen weights, the ranks check together that none of those is missing.
         if reason is None and manifest.omitted is not None:
             sources = describe_sources(path, manifest)
-            check_frozen(self._consensus, self._allowed, self._warn, Incomplete(str(path), manifest, sources), lacking)
+            check_frozen(
+                self._consensus, self._allowed, self._warn, Incomplete(str(path), manifest, sources), missing_tensors
+            )
         return ReadOutcome(reason, errnos)
 
     def _mark_if_damaged(self, path: StoragePath, manifest: Manifest, reason: str, *, damaged: bool) -> None:

@@ -3,7 +3,7 @@
 Each worker is started in a wrapper that reports its generators with every batch, and a `Pool` collects the reports of
 one iterator's workers. The hooks change no batch, and never wait for a worker.
 
-zrun keeps a `Followed` record for each loader, which outlives the loader's pools. To resume at batch 10, the caller
+Each loader has a *loader record*, of the class `Followed`, which outlives its pools. To resume at batch 10, the caller
 puts a *plan* into that record's `next_pass`. It has the position, and a *mark*: the workers' seed and generators at
 that point. The next *pass*, or iteration over the loader, then starts from there.
 """
@@ -69,6 +69,7 @@ class PoolFollower:
         """Wrap the `__init__` of torch's iterator, which starts the workers."""
         loader_view = loader
         with self.guard:
+            # A Session seeds each sample, so the states of its workers' generators need no saving.
             wanted = loader in self._loaders or (
                 loader.persistent_workers and not training_of(current_rank()).uses_session
             )
@@ -123,14 +124,15 @@ class PoolFollower:
         Running workers are kept if possible. A worker copies the dataset when it starts, so a new one would see later
         changes to the dataset, which the workers of the first attempt never saw.
         """
-        followed = self.follow(loader)
+        loader_record = self.follow(loader)
         pool = self.pool_of(loader._iterator)
-        # New workers are needed if the running ones are not followed, have another seed, or lack a saved state.
+        # New workers are needed if the running ones are not followed, or have another seed. The same goes if a worker
+        # had reported no state before the save: only a new one has its initial generators.
         if mark is not None and (pool is None or pool.seed != mark.seed or None in mark.states):
             stop_workers(loader)
 
         if loader._iterator is None:
-            _start_idle_workers(loader, followed, seed=None if mark is None else mark.seed)
+            _start_idle_workers(loader, loader_record, seed=None if mark is None else mark.seed)
         if mark is not None and (pool := self.pool_of(loader._iterator)) is not None:
             pool.restore(loader._iterator, mark)
 

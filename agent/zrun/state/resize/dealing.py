@@ -34,12 +34,12 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
 
     sampler = batch_sampler.sampler
     replicas = _count_batches_at_once(dealer, sampler, replicas)
-    batch = batch_sampler.batch_size * replicas
+    samples_at_once = batch_sampler.batch_size * replicas
 
     # The dealer is the dataset itself if Accelerate has wrapped a stream in an IterableDatasetShard.
     if dealer is data_loader.dataset:
-        batch = dealer.batch_size * replicas  # with split_batches, the loader's own size is already divided
-        order = _name_stream(data_loader, batch)
+        samples_at_once = dealer.batch_size * replicas  # with split_batches, the loader's own size is already divided
+        order = _name_stream(data_loader, samples_at_once)
     elif isinstance(data_loader.dataset, IterableDataset):
         order = _name_stream(data_loader, batch_sampler.batch_size)
     else:
@@ -52,8 +52,8 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
     # put untrained samples in their place, but only if the training reads the loader up to there.
     padding = 0
     if length is not None and length == length_of(loader) and is_on(ROTATION_FEATURE):
-        padding = _count_padding(dealer, batch_sampler, samples_read=length * batch)
-    return replace(unknown, batch=batch, padding=padding, order=order, counts_samples=True)
+        padding = _count_padding(dealer, batch_sampler, samples_read=length * samples_at_once)
+    return replace(unknown, batch=samples_at_once, padding=padding, order=order, counts_samples=True)
 
 
 def _count_batches_at_once(dealer: Any, sampler: Any, replicas: int) -> int:
@@ -93,7 +93,7 @@ def _count_padding(dealer: Any, batch_sampler: Any, samples_read: int) -> int:
 
 
 def needs_same_ranks(loader: Any) -> bool:
-    """Return whether this is a stream that another number of ranks cannot continue at the same sample."""
+    """Return whether this is a stream (IterableDataset) that continues at the same sample only on as many ranks."""
     data_loader = _find_data_loader(loader)
     if data_loader is None:
         return isinstance(loader, IterableDataset)
@@ -101,7 +101,8 @@ def needs_same_ranks(loader: Any) -> bool:
         return False
 
     dealer = find_accelerate_dealer(loader)
-    # Without a dealer, the script splits the stream. With several workers, the order depends on the batch size.
+    # Without a dealer, the script splits the stream in its own way. If the dealer wraps the dataset, several workers
+    # take turns with a global batch each, so the order depends on that batch's size.
     return dealer is None or (dealer is data_loader.dataset and data_loader.num_workers > 1)
 
 
@@ -122,7 +123,7 @@ def find_accelerate_dealer(loader: Any) -> Any:
 
 
 def find_batch_sampler(data_loader: Any) -> Any:
-    """Return the sampler that cuts the order into batches of one size, or None."""
+    """Return torch's BatchSampler, or None for a custom one, whose batches may differ in size."""
     batch_sampler = data_loader.batch_sampler
     if type(batch_sampler).__module__ == "accelerate.data_loader":
         batch_sampler = batch_sampler.batch_sampler

@@ -25,6 +25,7 @@ class Components:
     feeder: Feeder
 
     def train_state(self, streams: RngState | None) -> TrainState:
+        """Return all that a save must contain. `streams` saves the random generators, if those are to be saved."""
         return TrainState(
             model=self.model,
             optimizers=self.optimizer,
@@ -39,19 +40,24 @@ class Components:
         """Return the model replica that this rank belongs to, which selects its samples and seeds. Collective."""
         if self.mesh is not None:
             return from_mesh(self.mesh)
+
         has_data = self.feeder.source is not None
         # The replica matters only if zrun assigns the samples or the seeds. With `rng: stream`, the script seeds.
         matters = has_data or context.settings.rng != "stream"
+
         try:
             if world_size > 1:
                 return infer(as_object_list(self.model), compare_models=has_data)
         except UnknownLayoutError as error:
+            # The ranks may well train independent models, as in an ensemble, so this is no more than a warning.
             if rank == 0 and matters:
                 context.warn(
                     f"{error}. Each rank gets its own samples and seeds, which is wrong if ranks hold parts of "
                     f"one model; {error.hint}"
                 )
         except UsageError:
+            # The model is split among ranks, but it is unclear which of them must get the same samples.
             if matters:
                 raise
+        # Each rank counts as a replica of its own.
         return DataParallel(rank, world_size)

@@ -74,8 +74,9 @@ class SnapshotIndex:
         rank_slot = slots[rank]
         shards = [self._locate_bytes(key, rank, shard) for shard in rank_slot.shards]
         for holder, metadata in rank_slot.header.get("shared", ()):
-            name, _dtype, _shape, offsets, local, _copies = metadata
-            shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local))) if holder in slots else None
+            name, _dtype, _shape, offsets, local_shape, _copies = metadata
+            # A shard's *place* says which piece of which tensor it is, and so is the same in every slot.
+            shard = slots[holder].by_place.get((name, tuple(offsets), tuple(local_shape))) if holder in slots else None
             if shard is None:
                 raise CheckpointError(f"rank {rank} shares its snapshot with rank {holder}, which has not sealed it")
             shards.append(self._locate_bytes(key, holder, shard))
@@ -87,11 +88,12 @@ class SnapshotIndex:
             return shard
 
         slots = self.by_rank[key]
-        ranks = slots[rank].replicas.get(shard.place, [])
+        replica_ranks = slots[rank].replicas.get(shard.place, [])
         # Begin after `rank`, and wrap around: rank 2 of [0, 2, 4, 6] tries 4, 6 and then 0.
-        start = bisect(ranks, rank)
-        for distance in range(len(ranks)):
-            other = ranks[(start + distance) % len(ranks)]
+        start = bisect(replica_ranks, rank)
+        for distance in range(len(replica_ranks)):
+            other = replica_ranks[(start + distance) % len(replica_ranks)]
+            # Skip the other mirrors with absent shards, since they may lack these bytes too.
             if other in slots and (key, other) not in self.sparse_mirrors:
                 replica = slots[other].by_place.get(shard.place)
                 if replica is not None and replica.digest == shard.digest:
@@ -107,7 +109,7 @@ def build_index(paths_by_rank: Mapping[int, SnapshotPaths], job: str) -> Snapsho
         for slot_name, slot_path in zip(SNAPSHOT_SLOTS, paths, strict=True):
             sealed = read_sealed(slot_path)  # None unless a checksum, its seal, marks the slot as complete
             if sealed is None or (header := sealed.header)["job"] != job or header["rank"] != rank:
-                continue
+                continue  # it is empty, half written, or left over from another job or rank
 
             file = snapshot_file_name(rank, slot_name)
             snapshot_index.files[file] = slot_path

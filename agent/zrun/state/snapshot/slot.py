@@ -115,7 +115,10 @@ class Slot:
         return self._buffer is not None and self._buffer.can_pin
 
     def prepare(self, tensors: Sequence[torch.Tensor], *, keep_content: bool) -> None:
-        """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short."""
+        """Map a large slot for `tensors`, without allocating it. Raises CheckpointError if memory is short.
+
+        With `keep_content`, a snapshot that is in the slot stays valid.
+        """
         _, tensor_bytes = spans_of(tensors)
         size = _slot_size(tensor_bytes)
         if size <= _PIECE_BYTES:

@@ -23,8 +23,8 @@ _READINGS_PER_SEARCH: Final = 20
 class GpuMemoryReader:
     """A poller that reads the allocator's counters on the host, and never waits for the device.
 
-    It reads between steps, when activations are gone. On the watcher thread it would also hold the GIL while it waits
-    for the allocator's lock, which a hung rank may never release.
+    It runs on the training thread between steps, when activations are gone. zrun's watcher thread must not do this: it
+    would hold the GIL while it waits for the allocator's lock, which a hung rank may never release.
     """
 
     def __init__(self, rank: RankContext) -> None:

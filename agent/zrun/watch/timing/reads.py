@@ -46,12 +46,9 @@ class ReadTimer:
         if not self._looked_for_device:
             self._looked_for_device = True
             self._idle_timer = find_idle_timer(self._keeper)
-            self._keeper.measured_wait_flags |= (
-                SEES_READS  # tells the account's readers that waits for data are measured
-            )
+            self._keeper.measured_wait_flags |= SEES_READS
             if self._idle_timer is not None:
-                # A GPU's idle time is known only later, so the keeper calls `flush_device_times` after each step to charge it.
-                # `hide_from_compiler` keeps torch.compile from tracing that call.
+                # A GPU's idle time is known only later, so the keeper calls this after each step to charge it.
                 self._keeper.flush_device_times = dynamo.hide_from_compiler(
                     self._guard.wrap(self._idle_timer.charge_completed_reads)
                 )

@@ -77,6 +77,7 @@ def format_way_back(status: JobVerdict, loss: BadLossStatus) -> str:
     if loss["checkpoint"] is not None:
         stop = "" if status["state"] in FINAL else "stop the job and "
         text = f"; to go back, {stop}run `zrun resume {status['job']} --step {loss['checkpoint']}`"
+    # The script's own save is worth naming only if it loses fewer steps than zrun's checkpoint.
     if (save := loss["script_save"]) and save["step"] > (loss["checkpoint"] or 0):
         # A step's loss is computed with the weights that the step before has left.
         doubt = ", and may already hold the bad weights" if save["step"] == loss["step"] - 1 else ""
@@ -102,7 +103,7 @@ def describe_lost_work(attempts: Sequence[AttemptSummary], lost: Sequence[Attemp
     numbers = [str(attempt["attempt"]) for attempt in lost]
     which = f"attempt {numbers[0]}" if len(numbers) == 1 else f"attempts {format_list(numbers, 5)}"
     text = f"{which} started over from step 1"
-    if any(attempt["started_over"] for attempt in lost):
+    if any(attempt["started_over"] for attempt in lost):  # this field means that a checkpoint was available
         text += f", without the checkpoint [{NOT_RESUMED}]"
     elif any(attempt["resumed_step"] is None for attempt in lost):
         text += ", unless the script loaded a checkpoint that zrun does not recognize"

@@ -2,6 +2,8 @@
 
 An agent repeats its whole state in every report, but the job's machine must hear of each fact only once.
 `derive_events` therefore compares a report with an `EventSummary` of what the machine has seen.
+
+`node_entry.report` is the agent's whole message, while a variable named `report` is only its part about one job.
 """
 
 from typing import Final
@@ -118,7 +120,11 @@ def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, device
 
 
 def _has_changed(old: NodeHeard | None, new: NodeHeard) -> bool:
-    """Return whether the report changed in more than its steps and its countdown to leaving."""
+    """Return whether the node's state needs a new event.
+
+    Steps and the countdown to a shutdown change with every report, and would flood the journal. So only the start or
+    end of a countdown counts, and the `ignored` fields are journaled only along with another change.
+    """
     if old is None or (old.leaving_in_s is None) != (new.leaving_in_s is None):
         return True
     ignored = ("step", "ranks", "warned", "leaving_in_s", "leaving_why", "restored")
@@ -168,6 +174,7 @@ def _as_int(value: object) -> int:
 
 
 def _protection(summary: EventSummary, report: JobReport) -> list[Event]:
+    """Return an event if there is news on who saves the loop. A late report about an older attempt is no news."""
     known = summary.protection
     if report.protection is None or (known is not None and known.attempt > report.attempt):
         return []
@@ -186,7 +193,7 @@ def _risks(summary: EventSummary, report: JobReport) -> list[Event]:
 
 
 def _bad_losses(summary: EventSummary, report: JobReport) -> list[Event]:
-    """Return an event for each new bad loss, such as a NaN, and one if the loss's course since then has changed."""
+    """Return an event for each new bad loss, such as a NaN, and one for news on whether it has lasted (`course`)."""
     known = summary.bad_losses.get(report.attempt)
     events: list[Event] = []
     for loss in report.bad_losses:

@@ -30,21 +30,21 @@ class AuthRateLimiter:
         """Record a failure. Return the seconds to wait, or 0 if the address is below the limit."""
         now = self._clock()
         network = _network(peer)
-        began, count = self._seen.pop(network, (now, 0))
-        if now - began >= WINDOW_S:
-            began = now
-            count = 0
-        self._seen[network] = (began, count + 1)
+        window_start, earlier_failures = self._seen.pop(network, (now, 0))
+        if now - window_start >= WINDOW_S:
+            window_start = now
+            earlier_failures = 0
+        self._seen[network] = (window_start, earlier_failures + 1)
         while len(self._seen) > _ADDRESSES:
             self._seen.popitem(last=False)
 
-        if count < MAX_FAILURES:
+        if earlier_failures < MAX_FAILURES:
             self._log.warning("access refused", peer=peer, why=what)
             return 0
-        if count == MAX_FAILURES:
+        if earlier_failures == MAX_FAILURES:
             because = f"{MAX_FAILURES} wrong tokens within {WINDOW_S:.0f} s; further attempts are not logged"
             self._log.warning("address rate limited", peer=peer, why=because)
-        return max(1, round(began + WINDOW_S - now))
+        return max(1, round(window_start + WINDOW_S - now))
 
 
 def _network(peer: str) -> str:

@@ -40,8 +40,9 @@ def store_attribute(owner: Any, name: str, value: object) -> None:
 
 
 def restore_attribute(owner: Any, name: str, ours: object, previous: object) -> None:
+    """Undo `store_attribute`. `ours` is what zrun has stored, and `previous` what the owner had before, or ABSENT."""
     if vars(owner).get(name, ABSENT) is not ours:
-        return
+        return  # someone else has patched it since, and would lose that patch
     if previous is ABSENT:
         delattr(owner, name)
     else:
@@ -92,6 +93,7 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
         is_declared = name in getattr(owner, "__annotations__", ())
         return value is not ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
 
+    # A hook that reads arguments is unusable if this version of the library has changed those parameters.
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False
     # A WatchedMethod is a method that zrun has already hooked. A static method is ruled out, because its wrapper

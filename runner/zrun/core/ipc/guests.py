@@ -1,7 +1,10 @@
 """The protocol by which a command's coordinator and agent also serve the command's launches, as their *guests*.
 
-Both listen on an abstract Unix socket while their job may launch. A takeover process connects to each, and sends an
-`Offer` with a descriptor for the log. The guest is served for as long as that connection lasts:
+In `zrun python sweep.py`, the command is a job, and already has a coordinator and an agent. If the script then starts
+torchrun, a *takeover process* runs that launch, and uses those two servers instead of starting its own.
+
+Both listen on an abstract Unix socket while their job may launch. The takeover process connects to each, and sends an
+`Offer` with a file descriptor for the log. The guest is served for as long as that connection lasts:
 
 - The agent sends START_SHIM with three descriptors, and KILL_SHIM. The takeover process starts the shim, so that the
   ranks inherit the launcher's limits, affinity, umask and streams, and not the agent's.

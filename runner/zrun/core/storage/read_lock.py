@@ -24,33 +24,33 @@ def lock_shared(folder: Path) -> Iterator[int]:
 
     Raises OSError, or FileNotFoundError if the checkpoint is gone.
     """
-    place = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        manifest = os.open(MANIFEST, os.O_RDONLY | os.O_CLOEXEC, dir_fd=place)
+        manifest_fd = os.open(MANIFEST, os.O_RDONLY | os.O_CLOEXEC, dir_fd=folder_fd)
         try:
             with contextlib.suppress(OSError, locks.NoLocksError):
-                locks.lock_within(manifest, fcntl.LOCK_SH, folder, _TIMEOUT_S)
+                locks.lock_within(manifest_fd, fcntl.LOCK_SH, folder, _TIMEOUT_S)
             # A deleter releases its lock only after renaming the directory.
-            if not os.path.samestat(folder.stat(), os.fstat(place)):
+            if not os.path.samestat(folder.stat(), os.fstat(folder_fd)):
                 raise FileNotFoundError(f"{folder} was replaced just now")
-            yield place
+            yield folder_fd
         finally:
-            os.close(manifest)
+            os.close(manifest_fd)
     finally:
-        os.close(place)
+        os.close(folder_fd)
 
 
 @contextlib.contextmanager
 def lock_exclusive(folder: Path) -> Iterator[bool]:
     """Try to lock `folder` exclusively, and yield False if it has a reader. Does not raise OSError."""
-    manifest = _open(folder / MANIFEST)
-    if manifest is None:
+    manifest_fd = _open(folder / MANIFEST)
+    if manifest_fd is None:
         yield True  # without a manifest there are no readers
         return
     try:
-        yield _take(manifest)
+        yield _take(manifest_fd)
     finally:
-        os.close(manifest)
+        os.close(manifest_fd)
 
 
 def being_read(folder: Path) -> bool:

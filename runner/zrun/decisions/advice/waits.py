@@ -36,10 +36,10 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     """
     stall = incident.suspected
     waiter = find_timeout(incident)
-    repeats = Sign.REPEATS in evidence.signs
+    hang_repeats = Sign.REPEATS in evidence.signs
     if waiter is not None:
         evidence.template_values |= _describe_timeout(waiter)
-    elif stall is not None and not stall.provable and repeats:
+    elif stall is not None and not stall.provable and hang_repeats:
         evidence.signs.add(Sign.UNPROVED)
         # `timed_out` says that a wait in a collective has exceeded its limit.
         evidence.template_values["setting"] = "watchdog.collective" if stall.timed_out else "watchdog.patience"
@@ -93,6 +93,7 @@ def _describe_timeout(waiter: Failure) -> dict[str, str]:
     settings = [setting for library, setting in _TIMEOUT_SETTINGS.items() if library in libraries]
     setting = settings[0] if settings else "the timeout of init_process_group or new_group"
     if not group_timeout_s:
+        # The rank has recorded no timeout for its group, so it is unknown which one has expired.
         setting = "the timeout of init_process_group, or of the call that waited"
     elif abs(seconds - group_timeout_s) >= 1:
         # The error states another timeout than the one that the rank has recorded for its group.

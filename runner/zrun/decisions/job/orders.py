@@ -124,9 +124,10 @@ def desired_state_key(job: Job) -> DesiredStateKey:
 def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     """Return the node's desired state, or None if it needs none."""
     order = _derive_work(job, node)
-    is_ending = job.stage in {Stage.STOPPING, Stage.PERSISTING}
-    # A departing node is asked to stay, because it may still have to write its snapshot (persist.py; since V7).
-    stay = is_ending and node.leaving_in_s is not None and job.policy >= Policy.V7
+    is_job_stopping = job.stage in {Stage.STOPPING, Stage.PERSISTING}
+    # A node that is about to shut down is asked to stay, because it may still have to write its snapshot (persist.py).
+    # Journals from before Policy.V7 must replay without this rule.
+    stay = is_job_stopping and node.leaving_in_s is not None and job.policy >= Policy.V7
     if order is None or order.stay == stay:
         return order
     return replace(order, stay=stay)
@@ -183,6 +184,7 @@ def _release_order(job: Job, current: AttemptRecord, node: Member) -> JobOrder |
 
 def _running_order(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
     if node.boot != assignment.boot:
+        # The ranks have ended with the previous agent, and new ones could not join the others. So the node stays idle.
         return JobOrder(
             attempt=current.number,
             collect=_incident_to_collect(job),

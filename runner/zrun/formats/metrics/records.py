@@ -66,7 +66,6 @@ def to_value(value: Any) -> Value:
         # An integer beyond 64 bits, such as a count of FLOPs, becomes a float.
         converted = limit_integers(value)
     else:
-        # `escape_surrogates` escapes the characters that UTF-8 cannot store.
         converted = escape_surrogates(shorten_strings(str(value), LONGEST_TEXT))
     return converted
 

@@ -65,6 +65,7 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # The name alone would start a new run, but a bare `--resume` also continues one that has failed or was stopped.
     if run := last_of_training(task_runs):
         return resume_on_request(request, run)
+    # No run is of this training. This starts a new one, or raises if the user may have meant another, unfinished run.
     return choose_for_bare_resume(request, candidates=[], task_runs=task_runs)
 
 
@@ -88,7 +89,8 @@ def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRu
 def describe_changes(run: PastRun) -> str:
     """Return the warning for a launch that continues a run with other arguments."""
     changes = f"this launch differs from the last one of {run.job}: {run.differences}"
+    # Only a run that has neither begun nor saved is sure to have no checkpoint. Any other may have an unknown one.
     if run.state in {"", JobState.PENDING} and run.saved_work is SavedWork.NONE:
-        return changes  # a run that has begun may have a checkpoint that zrun does not know
+        return changes
     effect = "Whatever a checkpoint restores, such as the learning rate, keeps its saved value"
     return f"{changes}. {effect}; --fresh starts over"

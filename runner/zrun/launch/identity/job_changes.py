@@ -43,7 +43,10 @@ def _changed_words(before: Sequence[str], now: Sequence[str]) -> list[str]:
 
 
 def _group_options(words: Sequence[str]) -> list[tuple[str, ...]]:
-    """Keep each value with its option, without which the reader could not tell what has changed."""
+    """Keep each value with its option, without which the reader could not tell what has changed.
+
+    `train.py --lr 0.1 --shift -1` gives ("train.py",), ("--lr", "0.1") and ("--shift", "-1").
+    """
     groups: list[tuple[str, ...]] = []
     for word in words:
         if groups and groups[-1][0].startswith("-") and not word.startswith("--"):

@@ -16,6 +16,7 @@ EVIDENCE_S: Final = 4.0
 
 
 def drive_lingering(state: NodeState) -> None:
+    """End lingering processes if their time is up. Until then, tell the user why the job is waiting."""
     record = state.record
     kill_at = linger_at(state)
     if kill_at is not None and state.now >= kill_at:
@@ -29,7 +30,8 @@ def linger_at(state: NodeState) -> float | None:
     record = state.record
     if state.doing not in ACTIVE_STATES or record.is_kill_pending or not record.living_workers or not record.all_seen:
         return None
-    # Every script must have succeeded, whether its process is gone (`finished`) or not yet (only `finished_at`).
+    # Every script must have succeeded. `finished` says that its process has exited too, while `finished_at` is set as
+    # soon as the script reaches its end.
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
 
@@ -45,8 +47,9 @@ def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
     record = state.record
     if state.now >= idle_since + EXIT_S:
         record.warn(
-            f"the script has finished, but the process of {format_ranks(worker.rank for worker in record.living_workers)} is "
-            f"idle and has not exited; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+            "the script has finished, but the process of "
+            f"{format_ranks(worker.rank for worker in record.living_workers)} is idle and has not exited; "
+            f"zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
         )
 
 

@@ -1,7 +1,8 @@
 """Returns a built-in iterator to its saved position, or makes a new one there.
 
-A *node* describes the saved iterator, and a View the live one. In both, `shape` names its type, `items` has what it
-iterates over, and `content` is its position:
+`node` is a dict that describes the saved iterator, and `view` describes the live one. In both, `shape` names its type.
+`items` lists what it iterates over: `[files]` for `iter(files)`, or two iterators for a `zip`. `content` is its
+position, in a form that depends on the shape:
 
     "sequence"          the number of items left
     "range", "count"    the arguments that give the remaining numbers
@@ -26,6 +27,7 @@ def seek(node: Node, iterator: Any, view: View | None) -> bool:
         return True
 
     if view.shape == "sequence":
+        # `__setstate__` takes the next index: with 3 of 10 items left, that is 7.
         iterator.__setstate__(len(view.items[0]) - saved)
         return True
 
@@ -42,10 +44,12 @@ def seek(node: Node, iterator: Any, view: View | None) -> bool:
 
 
 def make_iterator(node: Node, items: list[Any]) -> Any:
+    """Return a new iterator over `items`, which stands at the saved position."""
     return _ITERATORS[node["shape"]](node.get("content"), items)
 
 
 def _iterator_at(left: int, items: list[Any]) -> Any:
+    """Return an iterator with `left` items to go. One that has no `__setstate__` stays at its start."""
     iterator = iter(items[0])
     with suppress(AttributeError):
         iterator.__setstate__(max(0, len(items[0]) - left))

@@ -22,7 +22,7 @@ from zrun.watch.steps.training import training_of
 
 
 class BackupRules:
-    """Shares two lists with FileOperations: the `earlier` attempts' files, and those the `recorder` has `save_ids_by_path`."""
+    """Applies the three rules. `earlier` lists the earlier attempts' files, and FileOperations shares that dict."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class BackupRules:
 
         self._recorder = recorder
         self._resumption = resumption
-        """Decides from the script's reads whether it has resumed. `before_save` makes it decide now."""
+        """Decides from the script's reads whether it has resumed."""
         self._backups = backups
         self._removed = removed
         """Remembers the saves that the set-up has deleted."""
@@ -56,12 +56,13 @@ class BackupRules:
         overwritten rather than unlinked.
         """
         if path in self._checkpoints:
+            # The script can no longer load this checkpoint afterwards, so decide now whether it has resumed.
             self._resumption.before_save()
         file = self._earlier.pop(path, None)
         if file is None or not path.is_file():
             return
-        # A script that has resumed may replace or prune its old saves, as it would without a restart.
-        # Only the files of a save have a `kind`. The others are logs.
+        # Only the files of a save have a `kind`, and the others are logs. A script that has resumed may replace or
+        # prune its old saves, as it would without a restart.
         if file.kind and self._resumption.has_resumed():
             return
         fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"

@@ -76,6 +76,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     if failure.outage in _REASON_BY_KIND:
         why = _REASON_BY_KIND[Outage(failure.outage)]
     elif _failed_in_set_up(job, failure) and _earlier_outage_attempts(job) and _has_taken_a_step(job):
+        # The error shows no outage. But one is under way, and the job's earlier steps prove that its set-up can work.
         why = _DISGUISED_REASON
     else:
         return verdict
@@ -144,7 +145,11 @@ def advise_on_outage(job: Job, incident: Incident) -> str:
 
 
 def may_blame_data(incident: Incident, failure: Failure) -> bool:
-    """Return whether a failure counts against its sample or batch. It does not while zrun waits out an outage."""
+    """Return whether a failure counts against its sample or batch.
+
+    In an outage, it counts only once zrun has stopped waiting. Otherwise, it counts unless its own error shows an
+    outage, as a refused connection does.
+    """
     if incident.verdict is not None and incident.verdict.fault is FaultClass.OUTAGE:
         return not incident.waited
     return failure.outage is None
@@ -163,6 +168,7 @@ def _earlier_outage_attempts(job: Job) -> list[AttemptRecord]:
     for attempt in reversed(job.attempts):
         if attempt.number <= job.launched_after:
             break
+        # Incidents are numbered from 1.
         verdict = job.incidents[attempt.incident - 1].verdict if attempt.incident else None
         if attempt is not job.latest_attempt and verdict is not None and verdict.fault is FaultClass.OUTAGE:
             attempts.insert(0, attempt)
