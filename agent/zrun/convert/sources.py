@@ -66,7 +66,8 @@ def _read_file(path: Path) -> Any:
     with path.open("rb") as file:
         start = file.read(10)
     # A safetensors file begins with eight bytes of length, and then its header in JSON.
-    if path.suffix != ".safetensors" and start[8:] != b'{"':
+    is_safetensors = path.suffix == ".safetensors" or start[8:] == b'{"'
+    if not is_safetensors:
         return torch_files.load(path)
 
     try:

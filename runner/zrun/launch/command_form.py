@@ -17,7 +17,7 @@ from zrun.spec.launchers.translate import LAUNCHERS, translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
 
-_FOR_RANKS: Final = frozenset(torchrun.PARSER.names) - {"max-restarts"}
+_TORCHRUN_OPTIONS: Final = frozenset(torchrun.PARSER.names) - {"max-restarts"}
 """With one of these options, such as `--nproc-per-node`, zrun stands in the place of torchrun.
 
 `--max-restarts` shows nothing, because it makes sense in front of a whole command too.
@@ -49,12 +49,11 @@ def choose_form(
     """
     # torchrun reads these two variables like its options --module and --no-python.
     has_torchrun_variables = variables.get("PET_MODULE", "0") != "0" or variables.get("PET_NO_PYTHON", "0") != "0"
-    if (
-        not program
-        or options.keys() & _FOR_RANKS
-        or has_torchrun_variables
-        or program[0].endswith((".py", ".yaml", ".yml"))
-    ):
+    if not program:
+        return Form.RANKS  # there is no command that could run once
+    if options.keys() & _TORCHRUN_OPTIONS or has_torchrun_variables:
+        return Form.RANKS
+    if program[0].endswith((".py", ".yaml", ".yml")):  # a script, or a job file
         return Form.RANKS
 
     # Read the words as a job's `run`, only to learn what kind of program they start.

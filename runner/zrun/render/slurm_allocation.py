@@ -93,7 +93,8 @@ def _takes_whole_nodes(spec: JobSpec, flags: Flags) -> bool:
         return flags["--exclusive"] is None  # with a value, it shares nodes with the user's own jobs
     if spec.resources.cpus or flags.keys() & _CPU_OPTIONS:
         return False
-    return not 0 < _gpus_per_node(spec, flags) < FULL_NODE_GPUS
+    asks_for_few_gpus = 0 < _gpus_per_node(spec, flags) < FULL_NODE_GPUS
+    return not asks_for_few_gpus
 
 
 def _gpus_per_node(spec: JobSpec, flags: Flags) -> int:

@@ -27,7 +27,10 @@ from zrun.core.ipc.events import RankEvent, spawned_group_path
 def admit(job: Job, attempt: Attempt, event: RankEvent) -> None:
     """Answer an event JOINED. If the attempt is ending, the process waits to be killed."""
     state = job.machine.state
-    if job.shim is None or state.doing not in ACTIVE_STATES or state.record.is_kill_pending:
+    if job.shim is None:
+        return
+    is_attempt_ending = state.doing not in ACTIVE_STATES or state.record.is_kill_pending
+    if is_attempt_ending:
         return
 
     rank = event["index"]
@@ -107,9 +110,10 @@ def follow_commands(job: Job) -> None:
     record = job.machine.state.record
     now = time.time()
     for group in list(record.groups):
-        # Skip a group whose script has started no command that it waits for, or whose command was not seen lately.
-        if group.commands.awaited_unix is None or not group.commands.may_run_at(now):
-            continue
+        if group.commands.awaited_unix is None:
+            continue  # the script has started no command that it waits for
+        if not group.commands.may_run_at(now):
+            continue  # the command was not seen lately, so it has ended
         rank_pids = {child.pid for child in record.living_children}
         if _has_command(group.script.pid, rank_pids, now - group.commands.awaited_unix):
             job.feed(e.CommandSeen(group.number, now))

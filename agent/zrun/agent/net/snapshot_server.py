@@ -47,7 +47,7 @@ class SnapshotCatalog:
     checkpoints: Path | None = None
     writer_status: Path | None = None
     """The status file of the process that writes this node's snapshot to disk, while that *writer* is running."""
-    _known: dict[str, SealedSlot] = field(default_factory=dict)
+    _slots_by_seal: dict[str, SealedSlot] = field(default_factory=dict)
     """The slots of the last listing by their seals, so that their headers are not parsed again."""
     _listing_lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -69,14 +69,14 @@ class SnapshotCatalog:
     def copies(self) -> list[PeerSnapshot]:
         """List the complete snapshots, both local and mirrored."""
         copies: list[PeerSnapshot] = []
-        known = self._known
-        self._known = {}
+        known = self._slots_by_seal
+        self._slots_by_seal = {}
         for rank, paths in snapshots.list_snapshot_files(self.folder).items():
             for slot_name in SNAPSHOT_SLOTS:
                 seal = snapshots.read_checksum(paths[slot_name]) if slot_name in paths else ""
                 slot = known.get(seal) or (snapshots.read_sealed(paths[slot_name]) if seal else None)
                 if slot is not None:
-                    self._known[slot.seal] = slot
+                    self._slots_by_seal[slot.seal] = slot
                     header = slot.header
                     name = snapshots.snapshot_file_name(rank, slot_name)
                     copies.append(
@@ -129,10 +129,10 @@ class SnapshotServer:
             catalog.writer_status = (writers or {}).get(catalog.key)
         self._catalogs = {key_id(catalog.key): catalog for catalog in catalogs}
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         try:
             nonce = secrets.token_bytes(16)
-            writer.write(HELLO.pack(MAGIC, nonce))
+            client.write(HELLO.pack(MAGIC, nonce))
             call = await asyncio.wait_for(reader.readexactly(CALL.size), _HANDSHAKE_TIMEOUT_S)
             requested_id, client_nonce = CALL.unpack(call)
 
@@ -141,17 +141,17 @@ class SnapshotServer:
             if catalog is not None:
                 codec = MessageCodec(catalog.key, nonce + client_nonce)
                 # The connection also ends once `serve` has withdrawn or replaced its catalog.
-                while self._catalogs.get(catalog_id) is catalog and await self._answer(catalog, codec, reader, writer):
+                while self._catalogs.get(catalog_id) is catalog and await self._answer(catalog, codec, reader, client):
                     pass
         except (OSError, ValueError, TypeError, KeyError, asyncio.IncompleteReadError):
             pass  # an invalid or disconnected client; a real peer retries
         except asyncio.CancelledError:
             pass  # the agent is exiting
         finally:
-            writer.close()
+            client.close()
 
     async def _answer(
-        self, catalog: SnapshotCatalog, codec: MessageCodec, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, catalog: SnapshotCatalog, codec: MessageCodec, reader: asyncio.StreamReader, client: asyncio.StreamWriter
     ) -> bool:
         """Answer one request. Return False to close the connection."""
         length, signature = MESSAGE_HEADER.unpack(
@@ -162,21 +162,21 @@ class SnapshotServer:
             return False
 
         if request["do"] == "list":
-            writer.write(codec.encode(await asyncio.to_thread(catalog.listing)))
-            await writer.drain()
+            client.write(codec.encode(await asyncio.to_thread(catalog.listing)))
+            await client.drain()
             return True
 
         path = catalog.path(str(request["name"]))
         if path is None:
-            writer.write(codec.encode({"error": f"no snapshot named {request['name']}"}))
+            client.write(codec.encode({"error": f"no snapshot named {request['name']}"}))
             return True
         if request["do"] == "size":
-            writer.write(codec.encode({"bytes": path.stat().st_size}))
+            client.write(codec.encode({"bytes": path.stat().st_size}))
             return True
-        return await _send(path, request, codec, writer)
+        return await _send(path, request, codec, client)
 
 
-async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, writer: asyncio.StreamWriter) -> bool:
+async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, client: asyncio.StreamWriter) -> bool:
     """Send the range of `request["bytes"]` bytes that begins at `request["at"]`.
 
     Return False if the file shrank meanwhile. The connection is then closed, so that the client is not left waiting.
@@ -185,9 +185,9 @@ async def _send(path: Path, request: dict[str, Any], codec: MessageCodec, writer
     wanted = int(request["bytes"])
     with path.open("rb", buffering=0) as file:
         count = max(0, min(wanted, os.fstat(file.fileno()).st_size - begin))
-        writer.write(codec.encode({"bytes": count}))
-        await writer.drain()
+        client.write(codec.encode({"bytes": count}))
+        await client.drain()
         if not count:
             return True
         loop = asyncio.get_running_loop()
-        return await loop.sendfile(writer.transport, file, begin, count) == count
+        return await loop.sendfile(client.transport, file, begin, count) == count

@@ -19,8 +19,8 @@ from zrun.capture.script.nest import Level, Nest
 from zrun.capture.script.own_code import OwnCode
 from zrun.watch.process.own_modules import is_user_module
 
-_NEVER_OWN: Final = frozenset({"zrun", "torch", *sys.stdlib_module_names})
-_REPEATING: Final = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp, ast.Lambda)
+_IGNORED_PACKAGES: Final = frozenset({"zrun", "torch", *sys.stdlib_module_names})
+_COMPREHENSIONS_AND_LAMBDA: Final = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp, ast.Lambda)
 LoopKey = tuple[int, syntax.Loop]
 """A loop, with the id of the frame that runs it."""
 
@@ -30,7 +30,7 @@ def loops_around(innermost: FrameType) -> list[tuple[FrameType, syntax.Loop]]:
     loops: list[tuple[FrameType, syntax.Loop]] = []
     for frame in frames.callers(innermost):
         module = frames.module_of(frame)
-        is_foreign = module.partition(".")[0] in _NEVER_OWN and not is_user_module(module)
+        is_foreign = module.partition(".")[0] in _IGNORED_PACKAGES and not is_user_module(module)
         # Generated code, with a file name such as "<string>", has no source in which to look for loops.
         if is_foreign or frame.f_code.co_filename.startswith("<"):
             continue
@@ -89,7 +89,7 @@ def _current_call(frame: FrameType) -> tuple[syntax.SourceFile, ast.stmt]:
 
     # `[train(epoch) for epoch in range(9)]` is a loop that a restart cannot enter again. Before Python 3.12, it has a
     # frame of its own, which is refused above. Since then, it shows only in the statement's syntax.
-    repeating = (node for node in ast.walk(call) if isinstance(node, _REPEATING))
+    repeating = (node for node in ast.walk(call) if isinstance(node, _COMPREHENSIONS_AND_LAMBDA))
     calls_inside = (inner for node in repeating for inner in ast.walk(node) if isinstance(inner, ast.Call))
     if sys.version_info >= (3, 12) and any(inner.lineno == frame.f_lineno for inner in calls_inside):
         raise RefusalError(f"{place} may call the training loop from a comprehension")

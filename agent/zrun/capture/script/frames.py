@@ -20,7 +20,7 @@ from zrun.watch.script_hooks import RUNNER
 
 PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 """3.10 is missing: there, a trace function that reads a frame's variables keeps their tensors from being freed."""
-_CONSTANTS: Final = frozenset({type(None), bool, int, float, str})
+_IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str})
 _METHOD_SUFFIX: Final = "[method]"
 _COPIES_VARIABLES: Final = sys.version_info < (3, 13)
 """`f_locals` is a copy that the frame keeps, and that `locals()` returns too."""
@@ -82,7 +82,7 @@ def _may_have_state(method: Any) -> bool:
         return is_python_descriptor or hasattr(type(method), "cache_info")
     # A default such as `seen=[]` keeps its contents from one call to the next.
     defaults = (*(method.__defaults__ or ()), *(method.__kwdefaults__ or {}).values())
-    has_object_default = any(type(default) not in _CONSTANTS for default in defaults)
+    has_object_default = any(type(default) not in _IMMUTABLE_TYPES for default in defaults)
     has_closure = any(name != "__class__" for name in method.__code__.co_freevars)  # super() adds `__class__`
     return has_object_default or bool(vars(method)) or has_closure
 

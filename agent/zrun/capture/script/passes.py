@@ -71,9 +71,9 @@ class Passes:
         """How many passes have begun. It provides the keys of `_live_passes`."""
         self._is_restoring = False
         """While a restore itself iterates over a loader, the hooks only call the original functions."""
-        self._others = OtherLoaders()
+        self._idle_loaders = OtherLoaders()
         """Saves the persistent workers of loaders that are not being read, such as the one for validation."""
-        self._thread = threading.main_thread().ident
+        self._main_thread_id = threading.main_thread().ident
 
     def install(self, patches: Patches) -> None:
         patches.around("DataLoader.__iter__", self._begin)
@@ -89,7 +89,8 @@ class Passes:
         loop_pass = None
         # Steps are counted from the optimizers only if no framework or Session reports them.
         is_plain_loop = training_of(self._rank).source is StepSource.OPTIMIZERS and not self._rank.is_forked_child
-        if self.is_on and is_plain_loop and not (self._is_restoring or self._guard.disabled):
+        are_hooks_bypassed = self._is_restoring or self._guard.disabled
+        if self.is_on and is_plain_loop and not are_hooks_bypassed:
             with self._guard:
                 reader = PassReader(self._guard, loader)
                 reader.begin_epoch()
@@ -139,7 +140,7 @@ class Passes:
 
     def _note_read(self, loop_pass: LoopPass) -> None:
         """Record where the script reads this pass and, at its first read, the random generators' states."""
-        if threading.get_ident() != self._thread:
+        if threading.get_ident() != self._main_thread_id:
             self.problem = f"another thread reads the DataLoader of {type(loop_pass.loader.dataset).__name__}"
         # Frames 0 and 1 are this method and `_read`.
         stack = islice(frames.callers(sys._getframe(2)), _CALLER_DEPTH)
@@ -182,11 +183,11 @@ class Passes:
         reading = [loop_pass.loader for loop_pass in busy]
         idle = {name: loader for name, loader in loaders.items() if not any(loader is other for other in reading)}
         # `find` tells OtherLoaders the loaders by name. It is reset afterwards, so that it keeps none alive.
-        self._others.find = lambda _: idle
+        self._idle_loaders.find = lambda _: idle
         try:
-            state = self._others.state_dict(reading)
+            state = self._idle_loaders.state_dict(reading)
         finally:
-            self._others.find = lambda _: {}
+            self._idle_loaders.find = lambda _: {}
         if state["unknown"]:
             raise RefusalError(f"no variable leads to the DataLoader of {state['unknown'][0]}, whose workers persist")
         return state

@@ -252,8 +252,10 @@ class TrainCall:
         """
         trainer = self.trainer
         has_injected_adapter = vars(trainer.model).get("_hf_peft_config_loaded") and not trainer.is_fsdp_enabled
-        if not isinstance(self._trainer_checkpoint, str) or not has_injected_adapter or current_rank().attempt < 2:
+        if not isinstance(self._trainer_checkpoint, str) or not has_injected_adapter:
             return None
+        if current_rank().attempt < 2:
+            return None  # until a restart, Trainer behaves as it does without zrun
         folder = Path(self._trainer_checkpoint)
         return folder if checkpoints.has_only_adapter(folder) else None
 

@@ -50,7 +50,7 @@ class FitResize:
         """Lightning has loaded its own checkpoint, and the loader is not at its position yet."""
         self._trainer = trainer
         self._data = data
-        self._extra_steps = 0
+        self._max_steps_shift = 0
         """How much zrun has added to the script's `max_steps`. It may be negative."""
         self._planned_steps: int | None = None
         """The length of the training as the script computes it, without the shift. None if it has no end."""
@@ -77,7 +77,7 @@ class FitResize:
         """Find the position and the last step. Call once the loader exists, and again if it may have changed."""
         trainer = self._trainer
         # Undo an earlier call, so that Lightning's estimate is the script's own plan.
-        self._set_extra_steps(0)
+        self._set_max_steps_shift(0)
         total = trainer.estimated_stepping_batches
         self._planned_steps = int(total) if 0 < total < math.inf else None
         # If `max_steps` ends the training, it must move by the shift. A number of epochs needs no change.
@@ -91,15 +91,15 @@ class FitResize:
 
         shift = self.resizer.plan(batching, step_limit).shift
         if step_limit is not None:
-            self._set_extra_steps(shift)
+            self._set_max_steps_shift(shift)
         if shift and self._planned_steps is not None:
             # zrun's progress reports show this real last step in the place of Lightning's estimate.
             progress.resized_totals[id(trainer)] = self._planned_steps + shift
 
-    def _set_extra_steps(self, steps: int) -> None:
+    def _set_max_steps_shift(self, steps: int) -> None:
         """Set `max_steps` to the script's own value plus `steps`."""
-        self._trainer.fit_loop.epoch_loop.max_steps += steps - self._extra_steps
-        self._extra_steps = steps
+        self._trainer.fit_loop.epoch_loop.max_steps += steps - self._max_steps_shift
+        self._max_steps_shift = steps
 
     def _describe_batching(self) -> Batching:
         """Describe how an epoch's samples are divided among ranks, batches and steps."""

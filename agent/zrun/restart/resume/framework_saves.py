@@ -45,7 +45,7 @@ class FrameworkSaveLog:
         self._catalog = catalog
         self._format = checkpoints
         self._extras = extra_saves_of(rank)
-        self._regular: _RegularSave | None = None
+        self._pending_regular_save: _RegularSave | None = None
         """The newest regular save, until it is known to be complete."""
 
     @contextmanager
@@ -77,16 +77,18 @@ class FrameworkSaveLog:
         yield
 
         if staged is not None:
-            staged.when_published.append(functools.partial(self._saved, path, previous_stamp, fields))
+            staged.when_published.append(functools.partial(self._record_saved, path, previous_stamp, fields))
             return
 
-        self._saved(path, previous_stamp, fields)
+        self._record_saved(path, previous_stamp, fields)
         # After a stop signal, the script's handler may save in the middle of a step. That replaces no extra save.
         if lasting and not fields["after_stop"]:
-            self._regular = _RegularSave(path, step or self._format.to_candidate(Path(path)).step, previous_stamp)
+            self._pending_regular_save = _RegularSave(
+                path, step or self._format.to_candidate(Path(path)).step, previous_stamp
+            )
             self._guard.wrap(self.delete_superseded_extras)()
 
-    def _saved(self, path: str, previous_stamp: Stamp | None, fields: dict[str, Any]) -> None:
+    def _record_saved(self, path: str, previous_stamp: Stamp | None, fields: dict[str, Any]) -> None:
         # A new stamp shows that the files were written, and a remote save has no stamp to check. Any other save is
         # still being written in the background, and keeps only its record "saving".
         if (after := self._catalog.stamp(path)) != previous_stamp or "://" in path:
@@ -100,13 +102,13 @@ class FrameworkSaveLog:
 
         Another rank or thread may still be writing the regular save, so this is tried again later.
         """
-        if self._regular is None:
+        if self._pending_regular_save is None:
             return
-        path, step, previous_stamp = self._regular
+        path, step, previous_stamp = self._pending_regular_save
         if names := self._extras.superseded_by(path, step):
             with in_phase(self._rank, Phase.SAVE), self._extras.pause_file_tracking(), suppress(OSError):
                 checkpoint = chooser.inspect_candidate(self._format.find_defect, Candidate(Path(path), step))
                 # With its old stamp, an intact checkpoint would only be the one that the save is about to overwrite.
                 if self._catalog.stamp(path) != previous_stamp and not checkpoint.defect:
                     self._extras.delete(names, step)
-                    self._regular = None
+                    self._pending_regular_save = None

@@ -29,7 +29,7 @@ class ExtraSaver(Saver):
         self.guard = after.guard
         self._rank = rank
         self._make_adapter = make_adapter
-        self._after = after
+        self._state_saver = after
 
     def save(self, request: StopKind, *, last: bool) -> SaveStatus:  # noqa: ARG002 - the last step has no request
         rank = self._rank
@@ -56,4 +56,4 @@ class ExtraSaver(Saver):
 
     def on_any_rank(self, own: bool) -> bool:
         """Return whether any rank has passed True. Collective."""
-        return self._after.on_any_rank(own)
+        return self._state_saver.on_any_rank(own)

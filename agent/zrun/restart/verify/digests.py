@@ -74,7 +74,8 @@ def readable_part(tensor: Any) -> Any:
     tensor = live_objects.local_part(tensor)
     plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     floats = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
-    if not plain or tensor.dtype not in floats or tensor.device.type not in _DEVICES or not tensor.numel():
+    can_sample = plain and tensor.dtype in floats and tensor.device.type in _DEVICES and tensor.numel() > 0
+    if not can_sample:
         return None
     return tensor.detach() if live_objects.has_storage(tensor) else None
 

@@ -80,7 +80,10 @@ def custom_modules(component: str, model: ModuleIndex) -> list[CustomState]:
     custom_classes = set(filter(overrides_state_dict, set(map(type, modules.values()))))
 
     for name, module in modules.items():
-        if id(module) in covered or not (type(module) in custom_classes or has_custom_hooks(module)):
+        if id(module) in covered:
+            continue
+        is_custom = type(module) in custom_classes or has_custom_hooks(module)
+        if not is_custom:
             continue
         covered.update(map(id, module.modules()))
 

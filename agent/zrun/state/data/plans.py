@@ -36,7 +36,7 @@ class Plans:
 
         The function `plan` returns the next batch after an ordinal, or None if the data is exhausted.
         """
-        self._plan = plan
+        self._make_plan_after = plan
         self._last_ordinal = ordinal_done
         self._in_flight: deque[BatchPlan] = deque()
         """The plans that DataLoader has asked for, and whose data has not arrived yet."""
@@ -45,7 +45,7 @@ class Plans:
 
     def _next_plan(self) -> BatchPlan | None:
         if self._unrequested is None:
-            self._unrequested = self._plan(self._last_ordinal)
+            self._unrequested = self._make_plan_after(self._last_ordinal)
             if self._unrequested is not None:
                 self._last_ordinal = self._unrequested.batch_id.ordinal
         return self._unrequested
@@ -89,7 +89,8 @@ class CachedShuffle:
 
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
         cached_epoch, first, block = self._block
-        if cached_epoch != epoch or not (first <= start and start + count <= first + len(block)):
+        is_cached = cached_epoch == epoch and first <= start and start + count <= first + len(block)
+        if not is_cached:
             length = min(max(_BLOCK_SIZE, count), self.size - start)
             first = start
             block = compute_samples(Order(self.size, self._seed, epoch), start, length)

@@ -68,7 +68,7 @@ def _named(candidates: list[tuple[str, Any]]) -> dict[str, Any]:
     seen = set(map(id, find_global().values()))
     counts: Counter[str] = Counter()
     for place, generator in candidates:
-        if id(generator) not in seen and _has_state(generator):
+        if id(generator) not in seen and _is_readable(generator):
             seen.add(id(generator))
             name = f"{place}:{type(getattr(generator, 'bit_generator', generator)).__name__}"
             by_name[f"{name}:{counts[name]}"] = generator
@@ -101,7 +101,7 @@ def _in_global_variables() -> list[tuple[str, Any]]:
     return candidates
 
 
-def _has_state(generator: Any) -> bool:
+def _is_readable(generator: Any) -> bool:
     """Whether the generator's state can be read here. A forked worker must not touch a device."""
     if isinstance(generator, torch.Generator):
         return generator.device.type == "cpu"

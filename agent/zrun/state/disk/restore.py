@@ -43,7 +43,7 @@ class Restorer:
         self._warn = warn
         self._manifest: Manifest | None = None
         """The manifest that `_load` has read last, which spares `_finish` a read. None for an imported checkpoint."""
-        self._previewed: Progress | None = None
+        self._previewed_progress: Progress | None = None
 
     def restore(
         self,
@@ -128,9 +128,9 @@ class Restorer:
         return self._load_tensors(path, manifest, train_state, names_to_skip)
 
     def _load_tensors(
-        self, path: StoragePath, manifest: Manifest, train_state: TrainState, skip: frozenset[str]
+        self, path: StoragePath, manifest: Manifest, train_state: TrainState, names_to_skip: frozenset[str]
     ) -> ReadOutcome:
-        """Load the state, except for the parts in `skip`. No rank raises before all have agreed on the outcome."""
+        """Load the state, except for the parts in `names_to_skip`. No rank raises before all know the outcome."""
         own_failure = None
         error_number = 0
         damaged = False
@@ -139,7 +139,7 @@ class Restorer:
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
                 # During the load, the reader adds the omitted frozen tensors that it cannot find.
                 source.missing_tensors = missing_tensors
-                train_state.load(source, skip)
+                train_state.load(source, names_to_skip)
         except (OSError, CheckpointError) as error:
             own_failure = str(error)
             damaged = isinstance(error, DamagedError)
@@ -210,15 +210,15 @@ class Restorer:
             return None
         for candidate in candidates:
             if self._agreement.read_or_skip(candidate, partial(self._read_progress, candidate.place)) is None:
-                return self._previewed
+                return self._previewed_progress
         return None
 
     def _read_progress(self, path: StoragePath) -> ReadOutcome:
-        """Read only a checkpoint's progress, into `_previewed`."""
+        """Read only a checkpoint's progress, into `_previewed_progress`."""
         try:
             manifest = manifests.read_outline(path, rank=self._consensus.rank)
             with CheckpointReader(path, manifest, self._consensus.rank, self._consensus.world_size) as source:
-                self._previewed = read_progress(manifest, source)
+                self._previewed_progress = read_progress(manifest, source)
         except (OSError, CheckpointError, UnicodeDecodeError) as error:
             return self._agreement.agree(str(error), read_errors.transient_errno(error))
         return self._agreement.agree(None, 0)

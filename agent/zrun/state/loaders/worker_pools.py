@@ -86,7 +86,8 @@ class PoolFollower:
         # call, without changing the script's loader.
         context = loader.multiprocessing_context or torch.multiprocessing
         process = functools.partial(self._create_worker, context, iterator, loader)
-        loader_view = _View(loader, multiprocessing_context=_View(context, Process=process))
+        context_view = _View(context, Process=process)
+        loader_view = _View(loader, multiprocessing_context=context_view)
 
         # To resume an IterableDataset, each new worker loads its saved state of it in `worker_init_fn`.
         if pool.loader_record.next_pass.stream_parts is not None:
@@ -137,16 +138,16 @@ class PoolFollower:
             pool.restore(loader._iterator, mark)
 
 
-def _start_idle_workers(loader: Any, followed: Followed, seed: int | None) -> None:
+def _start_idle_workers(loader: Any, loader_record: Followed, seed: int | None) -> None:
     """Start persistent workers by beginning an empty pass, since torch starts them only along with an iterator."""
-    followed.next_pass.only_starts_workers = True
-    followed.next_pass.seed = seed
+    loader_record.next_pass.only_starts_workers = True
+    loader_record.next_pass.seed = seed
     try:
         with preserve_states():  # torch draws the workers' seed from the script's generator
             iter(loader)
     finally:
-        followed.next_pass.only_starts_workers = False
-        followed.next_pass.seed = None
+        loader_record.next_pass.only_starts_workers = False
+        loader_record.next_pass.seed = None
 
 
 def _reporting_target(pool: Pool, iterator: Any, loader: Any, loop: Any, arguments: list[Any]) -> dict[str, Any]:

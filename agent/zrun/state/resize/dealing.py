@@ -33,20 +33,21 @@ def describe(loader: Any, replicas: int, accumulation: int, length: int | None) 
         return unknown
 
     sampler = batch_sampler.sampler
-    replicas = _count_batches_at_once(dealer, sampler, replicas)
-    samples_at_once = batch_sampler.batch_size * replicas
+    batches_at_once = _count_batches_at_once(dealer, sampler, replicas)
+    samples_at_once = batch_sampler.batch_size * batches_at_once
 
     # The dealer is the dataset itself if Accelerate has wrapped a stream in an IterableDatasetShard.
     if dealer is data_loader.dataset:
-        samples_at_once = dealer.batch_size * replicas  # with split_batches, the loader's own size is already divided
+        # Take the dealer's size, because with split_batches the loader's own is already divided.
+        samples_at_once = dealer.batch_size * batches_at_once
         order = _name_stream(data_loader, samples_at_once)
     elif isinstance(data_loader.dataset, IterableDataset):
         order = _name_stream(data_loader, batch_sampler.batch_size)
     else:
         order = _name_sampler(sampler)
 
-    if dealer is None and not _is_split_known(data_loader, sampler, replicas):
-        order += f" on each of {replicas} ranks"  # so that the name differs on another number of ranks
+    if dealer is None and not _is_split_known(data_loader, sampler, batches_at_once):
+        order += f" on each of {batches_at_once} ranks"  # so that the name differs on another number of ranks
 
     # *Padding* is the samples that a loader repeats at the epoch's end, to give all ranks equal shares. rotation.py can
     # put untrained samples in their place, but only if the training reads the loader up to there.

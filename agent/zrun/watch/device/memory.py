@@ -29,50 +29,50 @@ class GpuMemoryReader:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._began: float | None = None
-        self._due = 0.0
-        self._readings = 0
-        self._fullest: int | None = None
-        self._limits: dict[int, int] = {}
+        self._training_began_at: float | None = None
+        self._next_reading_at = 0.0
+        self._reading_count = 0
+        self._fullest_device: int | None = None
+        self._limit_by_device: dict[int, int] = {}
 
     def poll(self, at_boundary: bool) -> None:
         """Publish the memory of the fullest GPU, if a reading is due and a step or phase has just ended."""
-        if not at_boundary or (now := time.monotonic()) < self._due:
+        if not at_boundary or (now := time.monotonic()) < self._next_reading_at:
             return
 
         heartbeat = self._rank.heartbeat
         if heartbeat is None or not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
             # Before the first step, CUDA may be initialized at any moment. A delay would then miss the first steps.
             is_starting = heartbeat is not None and not heartbeat.step()
-            self._due = now if is_starting else now + _INTERVAL_S
+            self._next_reading_at = now if is_starting else now + _INTERVAL_S
             return
 
         # The step is 0 during the set-up, which does not count towards the training's age.
-        if self._began is None or not heartbeat.step():
-            self._began = now
-        self._due = now + min(_INTERVAL_S, (now - self._began) / _READINGS_PER_AGE)
+        if self._training_began_at is None or not heartbeat.step():
+            self._training_began_at = now
+        self._next_reading_at = now + min(_INTERVAL_S, (now - self._training_began_at) / _READINGS_PER_AGE)
 
-        self._readings += 1
-        if self._fullest is None or self._readings % _READINGS_PER_SEARCH == 0:
+        self._reading_count += 1
+        if self._fullest_device is None or self._reading_count % _READINGS_PER_SEARCH == 0:
             devices = list(range(torch.cuda.device_count()))
         else:
-            devices = [self._fullest]
+            devices = [self._fullest_device]
 
         readings = {device: memory for device in devices if (memory := self._read(device)) is not None}
         if readings:
-            self._fullest = min(readings, key=lambda device: readings[device].limit - readings[device].peak)
-            heartbeat.put_gpu_memory(readings[self._fullest])
+            self._fullest_device = min(readings, key=lambda device: readings[device].limit - readings[device].peak)
+            heartbeat.put_gpu_memory(readings[self._fullest_device])
             if self._rank.phase()[0] is Phase.STEP and not self._rank.has_script_ended:
-                self._rank.part(GpuMemoryHistory).add(heartbeat.completed_step(), readings[self._fullest])
+                self._rank.part(GpuMemoryHistory).add(heartbeat.completed_step(), readings[self._fullest_device])
 
     def _read(self, device: int) -> GpuMemory | None:
         """Return None if the rank does not use this device."""
         allocated = torch.cuda.memory_stats_as_nested_dict(device).get("allocated_bytes", {}).get("all", {})
         if not allocated.get("peak"):
             return None
-        if device not in self._limits:
-            self._limits[device] = _find_limit(device)
-        return GpuMemory(allocated["current"], allocated["peak"], self._limits[device])
+        if device not in self._limit_by_device:
+            self._limit_by_device[device] = _find_limit(device)
+        return GpuMemory(allocated["current"], allocated["peak"], self._limit_by_device[device])
 
 
 def _find_limit(device: int) -> int:

@@ -45,7 +45,7 @@ class RunCatalog:
         """The credentials in the arguments of the runs that were read. The server hides them in its responses."""
         self._selected = selected
         # `_version` is only a part of the cache's key, so that a run whose files have changed is opened again.
-        self._open = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
+        self._open_archive = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
 
     def find(self, job: str) -> Target:
         """Resolve an id, a unique prefix or a name. Raises NotFoundError or UsageError."""
@@ -84,7 +84,7 @@ class RunCatalog:
             raise UnreachableError(
                 f"{target.job} has no journal in its run directory", f"see `zrun describe {target.job}`"
             )
-        return self._open(target.job, target.folder, _journal_version(target.folder))
+        return self._open_archive(target.job, target.folder, _journal_version(target.folder))
 
     def page(self, target: Target) -> dict[str, Any]:
         """Return the dashboard's data for a run.

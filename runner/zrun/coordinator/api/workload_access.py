@@ -42,7 +42,8 @@ async def _is_own(cluster: ClusterState, workload: Workload, request: Request) -
 
     # A submission and a resume carry a job file, which decides on which nodes the job runs.
     path = request.scope["path"]
-    if request.method != "POST" or not (path == "/api/jobs" or path.endswith("/resume")):
+    carries_job_file = request.method == "POST" and (path == "/api/jobs" or path.endswith("/resume"))
+    if not carries_job_file:
         return True
     try:
         body = await request.json()

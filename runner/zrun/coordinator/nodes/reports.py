@@ -32,7 +32,7 @@ from zrun.wire.report import MAX_FILES, Doing, JobReport
 from zrun.wire.risks import should_add
 
 IDLE: Final = JobReport(doing=Doing.IDLE, attempt=0, seen=0)
-_STATE_FIRST: Final = frozenset({Doing.SETUP, Doing.STARTING, Doing.RUNNING})
+_STARTING_OR_RUNNING: Final = frozenset({Doing.SETUP, Doing.STARTING, Doing.RUNNING})
 
 
 def derive_events(
@@ -69,7 +69,7 @@ def derive_events(
     # evidence when it learns that the ranks have ended.
     heard = _node_heard_event(job, node_entry, report, assignment.devices)
     if _has_changed(summary.heard.get(node_entry.node), heard):
-        events.insert(0 if report.doing in _STATE_FIRST else len(events), heard)
+        events.insert(0 if report.doing in _STARTING_OR_RUNNING else len(events), heard)
     return events
 
 

@@ -14,7 +14,7 @@ from structlog.typing import FilteringBoundLogger
 MAX_FAILURES: Final = 30
 """Invalid tokens allowed per address and window. Further ones get 429 and are not logged individually."""
 WINDOW_S: Final = 60.0
-_ADDRESSES: Final = 10_000
+_MAX_ADDRESSES: Final = 10_000
 
 
 class AuthRateLimiter:
@@ -35,7 +35,7 @@ class AuthRateLimiter:
             window_start = now
             earlier_failures = 0
         self._seen[network] = (window_start, earlier_failures + 1)
-        while len(self._seen) > _ADDRESSES:
+        while len(self._seen) > _MAX_ADDRESSES:
             self._seen.popitem(last=False)
 
         if earlier_failures < MAX_FAILURES:

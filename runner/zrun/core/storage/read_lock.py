@@ -43,12 +43,12 @@ def lock_shared(folder: Path) -> Iterator[int]:
 @contextlib.contextmanager
 def lock_exclusive(folder: Path) -> Iterator[bool]:
     """Try to lock `folder` exclusively, and yield False if it has a reader. Does not raise OSError."""
-    manifest_fd = _open(folder / MANIFEST)
+    manifest_fd = _open_for_locking(folder / MANIFEST)
     if manifest_fd is None:
         yield True  # without a manifest there are no readers
         return
     try:
-        yield _take(manifest_fd)
+        yield _try_exclusive_lock(manifest_fd)
     finally:
         os.close(manifest_fd)
 
@@ -59,7 +59,7 @@ def being_read(folder: Path) -> bool:
         return not free
 
 
-def _open(path: Path) -> int | None:
+def _open_for_locking(path: Path) -> int | None:
     """Open for writing if permitted, which NFS requires for an exclusive lock."""
     for mode in (os.O_RDWR, os.O_RDONLY):
         with contextlib.suppress(OSError):
@@ -67,7 +67,7 @@ def _open(path: Path) -> int | None:
     return None
 
 
-def _take(manifest: int) -> bool:
+def _try_exclusive_lock(manifest: int) -> bool:
     """Try for the exclusive lock, and return False only if it is held. A file system without locks gives True."""
     try:
         fcntl.flock(manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -27,11 +27,12 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     """
     choice = _choose(request, runs)
     run = next((run for run in runs if run.folder == choice.folder), None)
-
-    # Warn if the run continues with other arguments. An exact match needs no warning, because it differs only in what
-    # nobody has chosen, such as a port.
-    is_recognized = run is not None and run.match is not None and run.match.is_exact
-    if run is None or choice.needs_no_start or is_recognized or not run.differences:
+    is_exact_match = run is not None and run.match is not None and run.match.is_exact
+    if run is None or choice.needs_no_start:
+        return choice  # the run is new, or has finished already
+    if is_exact_match:
+        return choice  # it differs at most in what nobody has chosen, such as a port
+    if not run.differences:
         return choice
     return replace(choice, warning=describe_changes(run))
 
@@ -59,7 +60,10 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
 
     # Outside Slurm, a name may also continue a run that an array task has begun.
     choice = choose_by_name(request, task_runs if request.slurm else runs)
-    if choice.folder is not None or request.resume is None or not task_runs:
+    if choice.folder is not None:
+        return choice
+    may_resume_on_request = request.resume is not None and bool(task_runs)
+    if not may_resume_on_request:
         return choice
 
     # The name alone would start a new run, but a bare `--resume` also continues one that has failed or was stopped.

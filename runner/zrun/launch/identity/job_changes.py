@@ -11,7 +11,7 @@ from zrun.core.strings.redact import looks_secret
 from zrun.core.strings.scrubber import find_secrets, scrub_words
 from zrun.spec.job import JobSpec
 
-_LONGEST: Final = 300
+_MAX_QUOTE_LENGTH: Final = 300
 
 
 def list_changes(before: StoredSpec, now: JobSpec) -> list[str]:
@@ -49,7 +49,8 @@ def _group_options(words: Sequence[str]) -> list[tuple[str, ...]]:
     """
     groups: list[tuple[str, ...]] = []
     for word in words:
-        if groups and groups[-1][0].startswith("-") and not word.startswith("--"):
+        follows_option = bool(groups) and groups[-1][0].startswith("-")
+        if follows_option and not word.startswith("--"):
             groups[-1] += (word,)
         else:
             groups.append((word,))
@@ -78,5 +79,5 @@ def _describe(removed: Sequence[str], added: Sequence[str]) -> str:
 
 
 def _quote(words: Sequence[str]) -> str:
-    text = truncate(shlex.join(words), _LONGEST)
+    text = truncate(shlex.join(words), _MAX_QUOTE_LENGTH)
     return f"`{text}`" if text.isprintable() else ascii(text)

@@ -28,8 +28,12 @@ def drive_lingering(state: NodeState) -> None:
 def linger_at(state: NodeState) -> float | None:
     """Return when to kill processes that outlive their scripts: once none has shown work for the exit timeout."""
     record = state.record
-    if state.doing not in ACTIVE_STATES or record.is_kill_pending or not record.living_workers or not record.all_seen:
+    if state.doing not in ACTIVE_STATES or record.is_kill_pending:
+        return None  # the attempt is over, or its processes are being killed anyway
+    if not record.living_workers:
         return None
+    if not record.all_seen:
+        return None  # the shim has yet to find some rank's process
     # Every script must have succeeded. `finished` says that its process has exited too, while `finished_at` is set as
     # soon as the script reaches its end.
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):

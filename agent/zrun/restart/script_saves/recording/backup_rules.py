@@ -77,12 +77,16 @@ class BackupRules:
         return self._removed.is_watching and not self._resumption.has_taken_step
 
     def keep_for_restore(self, path: Path, root: Path) -> bool:
-        """Keep a file that the set-up removes, if it is part of a save. Return whether it is."""
+        """Back up a file of an earlier attempt's save that the set-up removes. Return whether this rule applies."""
         # An unlisted file in a save's folder, such as a tokenizer's, is treated like a listed file of that save.
         file = self._earlier.get(path) or self._removed.find_neighbour(path)
         if file is None or not file.kind:
             return False
-        if path in self._recorder.save_ids_by_path or self._removed.has_kept_file(path) or not path.is_file():
+        if path in self._recorder.save_ids_by_path:
+            return False  # this attempt has written it, so the earlier content is gone already
+        if self._removed.has_kept_file(path):
+            return False  # the removal of a folder is reported again for each of its files
+        if not path.is_file():
             return False
 
         if self._earlier.pop(path, None) is not None:

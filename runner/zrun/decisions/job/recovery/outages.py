@@ -67,9 +67,10 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     file or an empty dataset. So during an outage, the failure of a set-up that has worked before counts too.
     """
     failure = verdict.failure
-    # A weight above WEAK marks a secondary failure: the rank has only lost a peer, or zrun has ended it.
-    if failure is None or verdict.fault is not FaultClass.CRASH or root_cause_weight(failure) > Weight.WEAK:
+    if failure is None or verdict.fault is not FaultClass.CRASH:
         return verdict
+    if root_cause_weight(failure) > Weight.WEAK:
+        return verdict  # a secondary failure: the rank has only lost a peer, or zrun has ended it
     if has_lost_node and failure.outage != Outage.STORAGE:  # that node may have been the server
         return verdict
 
@@ -87,7 +88,10 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
 def _failed_in_set_up(job: Job, failure: Failure) -> bool:
     """Return whether the attempt has failed before any step, and no leak (`growth`) or limit on files explains that."""
     has_stepped = failure.phase == "step" or (job.latest_attempt is not None and bool(job.latest_attempt.first_step))
-    return not has_stepped and failure.code in _SET_UP_FAILURES and not (failure.growth or failure.open_files_limit)
+    if has_stepped:
+        return False
+    has_other_cause = failure.growth or failure.open_files_limit
+    return failure.code in _SET_UP_FAILURES and not has_other_cause
 
 
 def decide_wait(job: Job, attempt: AttemptRecord, incident: Incident) -> Wait | None:
