@@ -31,7 +31,6 @@ class Observers:
         self._patches = patches
 
     def is_hook_enabled(self, target: str) -> bool:
-        """Return whether the feature's hook on `target` is on."""
         return self._patches.uses(target)
 
     def attach(self, target: str, observer: Observer) -> None:
@@ -39,13 +38,14 @@ class Observers:
         self._patches.observe(target, observer, self.guard)
 
     def in_phase(self, phase: Phase, name: str, /, *_: Any, **__: Any) -> Observation:
-        """Observe a call as a phase, in the training thread only. Entering the current phase counts as progress."""
+        """An observer that reports a call as a phase, such as an evaluation, and then returns to the previous phase."""
         rank = self.rank
+        # The phase says what the training thread does. A save in a background thread must not change it.
         if not self.training.in_training_thread():
             return
 
         previous_phase = rank.phase()
-        if previous_phase == (phase, name):
+        if previous_phase == (phase, name):  # a nested call, which shows that the phase is advancing
             rank.report_progress()
         else:
             rank.enter_phase(phase, name)
@@ -56,6 +56,7 @@ class Observers:
                 # Note on the exception in which phase it was raised, before that phase is left.
                 report.record_origin(rank, error)
         finally:
+            # A nested call has entered no phase. And after the script's end, the rank must stay in its final phase.
             if previous_phase != (phase, name) and not rank.has_script_ended:
                 rank.enter_phase(*previous_phase)
 
@@ -90,11 +91,11 @@ class Observers:
 
         self.attach(target, ignore)
 
-    def call_guarded(self, observer: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
-        """Call `observer` under the guard."""
+    def call_guarded(self, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
+        """Call `function` unless the feature is off. An error turns the feature off, unless it is for the script."""
         try:
             if not self.guard.disabled:
-                observer(*args, **kwargs)
+                function(*args, **kwargs)
         except Exception as error:
             if not self.guard.absorbs(error):
                 raise

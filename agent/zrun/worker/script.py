@@ -19,7 +19,7 @@ from zrun.watch.script_hooks import script_hooks_of
 def _fresh_main() -> ModuleType:
     module = ModuleType("__main__")
     module.__dict__["__builtins__"] = sys.modules["builtins"]
-    if sys.version_info < (3, 14):
+    if sys.version_info < (3, 14):  # before that version, Python's own `__main__` starts with this attribute
         module.__annotations__ = {}
     sys.modules["__main__"] = module
     if "__mp_main__" in sys.modules:  # multiprocessing's alias, through which it unpickles the script's classes
@@ -31,6 +31,7 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
     """Return a function that runs the script at `path`. Raises SystemExit(2) if it cannot be opened."""
     sys.argv[:] = [path, *arguments]
     file = Path(path)
+    # Python also runs compiled files, and folders or archives that have a `__main__.py`. Leave those to runpy.
     if file.is_dir() or file.suffix in {".pyc", ".zip", ".pyz", ".egg"}:
         return lambda: _discard(runpy.run_path(path, run_name="__main__"))
 
@@ -85,6 +86,7 @@ def _find(name: str) -> importlib.machinery.ModuleSpec | None:
     try:
         return importlib.util.find_spec(name)
     except ModuleNotFoundError as error:
+        # For the name `a.b.c`, it is `a`, `a.b` or `a.b.c` itself that does not exist.
         if error.name is not None and (name == error.name or name.startswith(f"{error.name}.")):
             return None
         raise  # a parent package has a missing import, so show the user's traceback

@@ -41,7 +41,7 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
 
     Raises ZrunError with a user-facing message if startup fails.
     """
-    if config.journal:
+    if config.journal:  # the URL of a PostgreSQL database; without one, the journal is in SQLite
         _require_postgres_extra()
     log = create_logger()
     try:
@@ -51,6 +51,7 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
             config.host, config.port, token, config.tls, log, plain_http=config.plain_http, aliases=config.aliases
         )
         with contextlib.closing(listener):
+            # A coordinator that has lost the lead becomes a follower, and may lead again later.
             while True:
                 code = _lead_once(config, listener, log, routers)
                 if code != LEAD_LOST:
@@ -131,7 +132,7 @@ async def _serve_guest(host: Coordinator, routers: RouterFactories, guest: Guest
         coordinator = await asyncio.to_thread(open_coordinator)  # the run directory may be slow
         guest.on_dismissal(partial(coordinator.on_signal, signal.SIGTERM))
         host.gateway.launch_gateways[guest.folder.job] = coordinator.gateway
-        host.change_feed.end_current_streams()  # an open page then finds the launch
+        host.change_feed.end_current_streams()  # an open dashboard then reconnects, and finds the guest's job
         return await coordinator.serve(routers)
     finally:
         host.gateway.launch_gateways.pop(guest.folder.job, None)

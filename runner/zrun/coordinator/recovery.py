@@ -31,8 +31,8 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
         journal.discard_saved_states()
         saved_states = []
 
-    for n, saved_state in saved_states:
-        startup.restore_job(cluster, n, saved_state)
+    for event_number, saved_state in saved_states:
+        startup.restore_job(cluster, event_number, saved_state)
 
     if cluster.scheduler.is_multi_job:
         # This coordinator serves many jobs, so a damaged event must cost only the jobs that it concerns.
@@ -49,12 +49,13 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
     A replay adds the lines that a job's events.jsonl lacks, but only for events after the saved state. So the state is
     queued behind all pending writes to the run directories.
     """
+    # The journal is failing, or some events' lines have not even been queued for writing. A later call saves instead.
     if cluster.pipeline.journal_error or not cluster.write_queue.is_empty:
         return
     for job in cluster.jobs.values():
         ended_at = job.state.ended_at if job.state.has_ended else None
-        settled = ended_at is not None and cluster.clock.now() - ended_at >= AFTER_END_S
-        if job.events_since_save >= EVENTS_PER_SAVE or (job.events_since_save and settled):
+        has_ended_a_while_ago = ended_at is not None and cluster.clock.now() - ended_at >= AFTER_END_S
+        if job.events_since_save >= EVENTS_PER_SAVE or (job.events_since_save and has_ended_a_while_ago):
             job.events_since_save = 0
             saved_state = StateRow(job.id, cluster.pipeline.last_n, _shape(), encode_state(job.saved_state()))
             cluster.file_writer.after_all(functools.partial(journal.save_state, saved_state))
@@ -63,6 +64,7 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
 def evict_old_jobs(cluster: Cluster) -> None:
     """Evict the oldest finished jobs above the limit. They remain in the journal and their run directories."""
     too_many = max(0, len(cluster.jobs) - MAX_JOBS)
+    # A job can go once it has ended, its saved state is up to date, and no node has an order for it.
     evictable_jobs = (
         job.id
         for job in cluster.jobs.values()

@@ -5,7 +5,13 @@ the first two must be skipped, or *passed over*, and the third must resume. The 
 a CommandPart for each launch to decide that.
 
 Each launch is a separate process, so the launches of one command share named lists in its CommandFolder. `notes(name)`
-reads a list. `note(name, value)` appends to it, and returns the entries that were there before.
+reads a list. `note(name, value)` appends to it, and returns the entries that were there before. The lists are:
+
+    launches    one entry for each launch so far
+    names       the name of each launch's script
+    dirs        the checkpoint folders that launches have reserved
+    records     the path of each launch's record, a file in its run
+    trained     one entry for each launch that has succeeded and left saves
 """
 
 import os
@@ -55,7 +61,7 @@ class CommandPart(RunObserver):
 
     1. The constructor names the launch, and on the first node finds the run that it had last time.
     2. The first node calls `pass_over`. If that run's results still stand, it notes a *pass* in the run, and exits.
-    3. Otherwise it starts the run that `command()` chooses. `on_run_chosen` is called with that run before its ranks start.
+    3. Otherwise it starts the run that `command()` chooses. `on_run_chosen` gets that run before its ranks start.
     4. A further node polls `is_passed_over` while it waits for that job, and exits if it finds a new pass instead.
     5. `finish` is called after the job.
 
@@ -80,12 +86,12 @@ class CommandPart(RunObserver):
         invocation = launch_command.describe(spec, context, folder.started_at())
         self._script = _name_script(spec, invocation, context)
         earlier_scripts = folder.note("names", self._script)
-        position = earlier_scripts.count(self._script)  # 0 for the first launch of this script
-        name = self._numbered_name(position) if "name" in context.options else to_job_name(self._script)
+        repeat_index = earlier_scripts.count(self._script)  # 0 for the first launch of this script
+        name = self._numbered_name(repeat_index) if "name" in context.options else to_job_name(self._script)
 
         self._family = self._find_family(name, spec)
         """The runs that have the launch's name, among which its own earlier runs are."""
-        self._matcher = self._create_matcher(spec, invocation, name, position)
+        self._matcher = self._create_matcher(spec, invocation, name, repeat_index)
         """Compares this launch with earlier runs, in the same way as for a command that the user has typed."""
 
         # Find the run that it had last time, and the one that `--resume` gives it.
@@ -93,13 +99,13 @@ class CommandPart(RunObserver):
         if self._was_begun_by_this_command():
             self._drop_first_attempt_options()
         self._requested_run = self._search().find_requested_run(self._last_run) if self.is_first else None
-        self.spec = self._assign_name_and_dir(self._matcher.spec, position)
+        self.spec = self._assign_name_and_dir(self._matcher.spec, repeat_index)
 
     # The launch's name, and its earlier runs
 
-    def _numbered_name(self, position: int) -> str:
-        """Return the name for a launch of this script that follows `position` others: train, train-2, and so on."""
-        return to_job_name(f"{self._script}-{position + 1}" if position else self._script)
+    def _numbered_name(self, repeat_index: int) -> str:
+        """Return the name for a launch of this script that follows `repeat_index` others: train, train-2, and so on."""
+        return to_job_name(f"{self._script}-{repeat_index + 1}" if repeat_index else self._script)
 
     def _find_family(self, name: str, spec: JobSpec) -> list[RunFolder]:
         """Return the runs that this launch may have had.
@@ -114,10 +120,10 @@ class CommandPart(RunObserver):
             Path(self._context.runs), lambda other: other == name or bool(numbered.fullmatch(other))
         )
 
-    def _create_matcher(self, spec: JobSpec, invocation: Invocation, name: str, position: int) -> LaunchCommand:
+    def _create_matcher(self, spec: JobSpec, invocation: Invocation, name: str, repeat_index: int) -> LaunchCommand:
         context = self._context
         # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
-        is_only_launch = position == 0 and all(read_spec(run)["name"] == name for run in self._family)
+        is_only_launch = repeat_index == 0 and all(read_spec(run)["name"] == name for run in self._family)
         return LaunchCommand(
             Path(context.runs),
             msgspec.structs.replace(spec, name=name),
@@ -160,14 +166,14 @@ class CommandPart(RunObserver):
         """Return the earlier run whose name and checkpoint folder this launch keeps, if there is one."""
         if self._requested_run is not None:
             return self._requested_run
-        last = self._last_run
-        if last and last.match and not last.match.has_twin:  # a twin is another run that fits equally well
-            return last.folder
+        last_run = self._last_run
+        if last_run and last_run.match and not last_run.match.has_twin:  # a twin is another run that fits equally well
+            return last_run.folder
         if self._matcher.named and self._family:  # `--name` identifies the run
             return self._family[0]
         return None
 
-    def _assign_name_and_dir(self, spec: JobSpec, position: int) -> JobSpec:
+    def _assign_name_and_dir(self, spec: JobSpec, repeat_index: int) -> JobSpec:
         """Return the job under its earlier name, with a place of its own in a `checkpoint.dir` that launches share.
 
         With `checkpoint.dir: /ckpt`, two launches of train.py get /ckpt/train and /ckpt/train-2. A launch that has an
@@ -185,7 +191,7 @@ class CommandPart(RunObserver):
         # Unless the earlier run has a folder directly below the shared one, take the first free number.
         if directory.rpartition("/")[0] != shared_dir:
             taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
-            for number in count(position):
+            for number in count(repeat_index):
                 directory = f"{shared_dir}/{self._numbered_name(number)}"
                 # The note reserves the directory against the command's other launches.
                 if directory not in taken and directory not in self._command_folder.note("dirs", directory):
@@ -206,26 +212,28 @@ class CommandPart(RunObserver):
     def pass_over(self) -> bool:
         """On the first node, decide whether an earlier run's results stand for this launch, and say so."""
         run = self._last_run
+        # Only a launch that has succeeded can be skipped, and only if the user has not asked to resume a run with it.
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
-        last = self._read_earlier(run.folder)
+        earlier = self._read_earlier(run.folder)
         rules = PassRules(self._matcher, self._context.options, self._command_folder)
-        if last is None or not rules.continues_command_of(last):
+        # A command that starts over, as with `--fresh`, runs all its launches again.
+        if earlier is None or not rules.continues_command_of(earlier):
             return False
 
-        # These are the result files that no longer hold what the launch wrote to them.
-        lost_results = launch_output.lost_results(last.record.results)
-        if obstacle := rules.find_reason_to_rerun(run, last) or rules.find_overwritten(lost_results):
+        # These files no longer hold what the launch wrote to them.
+        lost_results = launch_output.lost_results(earlier.record.results)
+        if obstacle := rules.find_reason_to_rerun(run, earlier) or rules.find_overwritten(lost_results):
             self._say(f"zrun: {run.job} had finished this launch, but {obstacle}; running it again")
             return False
 
-        if rules.resumes_after_success(last):
+        if rules.resumes_after_success(earlier):
             self._say(f"zrun: {run.job} has SUCCEEDED; there is nothing to resume (leave out --resume to start over)")
             if edited := run.edited_files:
                 self._say(f"zrun: warning: its results are from before {edited[0]} was edited")
 
-        last.note_pass()  # the other nodes see this in `is_passed_over`
-        self._adopt_and_report_pass(last)
+        earlier.note_pass()  # the other nodes see this in `is_passed_over`
+        self._adopt_and_report_pass(earlier)
         if lost_results:
             self._say(
                 f"zrun: warning: {lost_results[0]} no longer holds what that launch wrote; --fresh would run it again"
@@ -240,7 +248,7 @@ class CommandPart(RunObserver):
         for earlier in filter(None, map(self._read_earlier, self._family)):
             passes = earlier.count_passes()
             # The run counts how often it was passed over, and this node's record how many of those it has followed.
-            # `was_launched_by` tests that the earlier launch was made by the same command, its `caller`.
+            # The earlier launch must also be of the same command, its `caller`.
             if passes > earlier.record.passes_seen and earlier.was_launched_by(caller):
                 msgspec.structs.replace(earlier.record, passes_seen=passes).write(earlier.path)
                 self._adopt_and_report_pass(earlier)
@@ -308,5 +316,6 @@ def _name_script(spec: JobSpec, invocation: Invocation, context: CommandContext)
     script = "launch" if is_temporary else spec.name
 
     if context.job or "name" in context.options:
+        # The command `sweep` gives `sweep-train`, and the command `train` gives `train-ranks`, not `train-train`.
         return f"{context.name}-{'ranks' if script == context.name else script}"
     return script

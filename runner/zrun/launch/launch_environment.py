@@ -21,7 +21,7 @@ from zrun.spec.job import JobSpec
 
 
 class NotRepeatableError(Exception):
-    """The launch cannot have what it had. The message says what, as a clause."""
+    """A variable or a file of the launch cannot be restored. The message says which, as a clause."""
 
 
 def to_store(changes: Mapping[str, str | None], spec: JobSpec) -> tuple[dict[str, str | None], list[str]]:
@@ -53,11 +53,12 @@ def _must_withhold(name: str, text: str, secrets: Mapping[str, str]) -> bool:
 
 def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
     """Give this process the variables that the launch had, and return their names. Raises NotRepeatableError."""
-    # The first record has the variables to set. The second describes the files that words and variables had named.
+    # `launch` has the variables to set. `command.identity` describes the files that arguments and variables had named.
     launch = launch_record.read(launch_record.locate(folder, FIRST_NODE))
-    record = command_record.read(folder.root)
-    if launch is None or record is None or record.identity is None:
+    command = command_record.read(folder.root)
+    if launch is None or command is None or command.identity is None:
         raise NotRepeatableError("zrun has no record of what its command and its launcher had set")
+    # A withheld variable, such as HF_TOKEN, can come only from the shell in which the user resumes.
     if lacking := [name for name in launch.withheld if name not in env.snapshot()]:
         raise NotRepeatableError(f"its command had set {', '.join(lacking)}, which zrun does not store")
 
@@ -66,7 +67,7 @@ def restore(folder: RunFolder, spec: JobSpec) -> list[str]:
         for name, text in launch.variables.items()
     }
 
-    _check_files(spec, restored, record.identity.words, record.identity.variables)
+    _check_files(spec, restored, command.identity.words, command.identity.variables)
     env.set_or_unset(restored)
     return sorted(restored)
 
@@ -93,11 +94,11 @@ def _check_files(
             raise NotRepeatableError(f"its command had made {_path_in(text)}, which is gone or has changed")
 
 
-def _is_as_prepared(text: str, before: Value, reader: Reader, workdir: Path) -> bool:
+def _is_as_prepared(text: str, recorded: Value, reader: Reader, workdir: Path) -> bool:
     """Whether a file that the command had written has the same content, and a temporary one still exists."""
-    if before.is_written:
-        return reader.value(text, "", by_command=True).content == before.content
-    if before.content:  # any other Value has a content only if it names a temporary file or folder
+    if recorded.is_written:
+        return reader.value(text, "", by_command=True).content == recorded.content
+    if recorded.content:  # any other Value has a content only if it names a temporary file or folder
         return (workdir / _path_in(text)).exists()
     return True
 

@@ -29,6 +29,7 @@ def links_file() -> Path:
 
 def with_saved_links(inputs: Plan, origins: dict[str, str], cluster: str = "") -> Plan:
     """Fill in unspecified link speeds from saved measurements. `cluster` is a coordinator's address."""
+    # Prefer the cluster's measurement to this machine's.
     for measurement in (
         benchmarks.load_measurement(links_file(), cluster) if cluster else None,
         benchmarks.load_measurement(links_file()),

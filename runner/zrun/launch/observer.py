@@ -52,6 +52,7 @@ def has_unfinished_launch(runs_dir: Path, name: str) -> bool:
     """Whether the command of the job `name` has made a launch that it may now resume."""
     for folder in map(RunFolder, runs_dir.glob(f"{name}-*")):
         spec = read_spec(folder)
+        # A launch's name begins with its command's. An unrelated job may have such a name, but was not taken over.
         is_launch = spec["name"].startswith(f"{name}-") and spec["torchrun"] and spec["torchrun"]["taken_over"]
         if is_launch and read_state(folder) != JobState.SUCCEEDED:
             return True

@@ -36,13 +36,13 @@ def apply_overrides(root: MappingNode, overrides: Sequence[str], table: Block, p
 
 
 def _keys(path: str, table: Block) -> list[str]:
-    """Split a path at dots, except inside the name of a label or variable."""
+    """Split a path at dots, except inside the name of a label or variable: `env.a.b` gives ["env", "a.b"]."""
     keys: list[str] = []
     kind: object = table
     rest = path
     while rest and isinstance(kind, Block):
         name, _, rest = rest.partition(".")
-        name = find_word(name, kind.by_name) or name
+        name = find_word(name, kind.by_name) or name  # accepts other spellings, such as `max-restarts`
         keys.append(name)
         field = kind.by_name.get(name)
         kind = field.kind if field else None
@@ -53,8 +53,8 @@ def _keys(path: str, table: Block) -> list[str]:
 
 
 def with_value(node: Node, keys: Sequence[str], value: Node, span: Span) -> MappingNode:
-    """Return a copy with `value` at `keys`. Anchored nodes are shared, so they must not be mutated."""
-    if isinstance(node, Scalar) and node.empty:
+    """Return a copy with `value` at `keys`. A YAML alias may share a node, so none is changed in place."""
+    if isinstance(node, Scalar) and node.empty:  # a key with nothing below it, such as a bare `restart:`
         node = MappingNode(span)
     if not isinstance(node, MappingNode):
         raise Wrong(f"cannot set {quoted(keys[0])} inside {describe_node(node)}", "set the whole value instead")

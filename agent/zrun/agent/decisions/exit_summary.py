@@ -13,12 +13,11 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 def drive_last_lines(state: NodeState) -> None:
     """Emit one summary per exited rank, as soon as it is known."""
     why = state.record.ending.why if state.record.ending is not None else ""
-    # The `accountable_workers` processes are the node's ranks, or the script's own workers if their group has failed.
+    # These are the node's ranks, or the script's own workers if their group has failed.
     for worker in state.record.accountable_workers.values():
         if worker.summary_written or worker.alive:
             continue
         failure = failure_of(worker, state.node, job_failing=True, why=why)
-        # The attempt is `is_cleanup_done` once its ranks have exited, and the node has cleaned up after them.
         text = last_line(worker, failure, why, over=state.record.is_cleanup_done)
         if text:
             worker.summary_written = True

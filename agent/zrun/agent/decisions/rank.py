@@ -53,15 +53,13 @@ class WorkerRecord:
     # Exceptions. A rank reports one before it knows whether the script will catch it. So an exception is first the
     # `in_flight_error`, and then becomes either `caught_error` or the `error_report`.
     in_flight_error: RankEvent | None = None
-    """An exception seen in flight; may still be handled by the script."""
     known_uncaught_at: float | None = None
-    """When the candidate was first reported as certain to be uncaught."""
+    """When the error in flight was first reported as certain to be uncaught."""
     is_in_except_clause: bool = False
-    """Whether the candidate is in an except clause, from which the script may continue."""
+    """Whether the error in flight is in an except clause, from which the script may continue."""
     collectives_at_error: int | None = None
-    """Collectives completed when the candidate was first seen; None until the next heartbeat is read."""
+    """Collectives completed when the error in flight was first seen; None until the next heartbeat is read."""
     caught_error: RankEvent | None = None
-    """The report of an exception that was later handled."""
     error_report: RankEvent | None = None
     """The final report, of the error that has ended the script."""
     raised_at: float | None = None
@@ -77,7 +75,6 @@ class WorkerRecord:
     whole_groups: set[int] = field(default_factory=set)
     """The codes of the groups that include every rank of the attempt."""
     pipeline_stages: set[int] = field(default_factory=set)
-    """The pipeline stages that it runs."""
     sharded_modules: dict[int, str] = field(default_factory=dict)
     """The names of its FSDP modules, by their numbers in the heartbeat."""
     bound_socket_inodes: list[int] = field(default_factory=list)
@@ -99,7 +96,7 @@ class WorkerRecord:
     died_after_success: bool = False
     """Whether the process was killed while idle, or crashed in teardown, after its script had succeeded."""
     stopped_at_step: int | None = None
-    """The step, not a time, at which it has obeyed a stop request."""
+    """The step at which it has obeyed a stop request."""
 
     # The exit of its process
     summary_written: bool = False
@@ -112,9 +109,7 @@ class WorkerRecord:
     oom: bool = False
     """Whether the kernel's OOM killer killed the rank."""
     post_mortem: PostMortem = NOTHING_FOUND
-    """What the agent has found out just after the exit."""
     eviction_notice: str = ""
-    """The scheduler's eviction notice, if any."""
     signalled_unix: float | None = None
     """When zrun first sent a terminating signal. Anything later is a consequence."""
 
@@ -195,7 +190,7 @@ class WorkerRecord:
                 self.error_report = event
                 self.raised_at = now
             return
-        # An exception is identified by its time, `at`.
+        # An exception is identified by its time, `at`. For a new one, forget what was known of the previous one.
         if self.in_flight_error is None or self.in_flight_error.get("at") != event.get("at"):
             self.known_uncaught_at = None
             self.is_in_except_clause = False
@@ -203,7 +198,6 @@ class WorkerRecord:
         self.in_flight_error = event
 
     def mark_error_caught(self) -> None:
-        """The exception in flight was caught."""
         self.caught_error = self.in_flight_error
         self.in_flight_error = None
         self.known_uncaught_at = None
@@ -235,25 +229,25 @@ class WorkerRecord:
 
     # Its other events
 
-    def record_group(self, note: RankEvent) -> None:
+    def record_group(self, event: RankEvent) -> None:
         """Remember a new process group's timeout, if it is the script's own choice and the shortest so far."""
         # `timeout_s` is the timeout in force, and `limit_s` the one that would apply under plain torchrun. If they are
         # equal, zrun has not changed it.
-        seconds = float(note.get("timeout_s") or 0.0)
-        if seconds and seconds == note.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
-            self.own_timeout = (seconds, list(note.get("libraries") or []))
+        seconds = float(event.get("timeout_s") or 0.0)
+        if seconds and seconds == event.get("limit_s") and (self.own_timeout is None or seconds < self.own_timeout[0]):
+            self.own_timeout = (seconds, list(event.get("libraries") or []))
 
-    def record_restore(self, note: RankEvent) -> None:
+    def record_restore(self, event: RankEvent) -> None:
         """Record when the loop was ready for its first step, from an event that says at which step it begins.
 
         The event has `seconds` if zrun has restored the state, and `total_steps` if a framework has begun to train. One
         with neither is of a script's own resume. That may be noticed only in the first step, so its time is not used.
         """
-        if "seconds" in note and self.restore_s is None:
-            self.restored_unix = note.get("at")
-            self.restore_s = note["seconds"]
-        elif note.get("total_steps") and self.restored_unix is None:
-            self.restored_unix = note.get("at")
+        if "seconds" in event and self.restore_s is None:
+            self.restored_unix = event.get("at")
+            self.restore_s = event["seconds"]
+        elif event.get("total_steps") and self.restored_unix is None:
+            self.restored_unix = event.get("at")
 
     def record_snapshot_event(self, event: RankEvent) -> None:
         """Apply HOLDS, "I take snapshots from now on", or HELD, "I have no snapshot under way"."""

@@ -35,7 +35,8 @@ def full_disks(places: Iterable[Path], file_without_space: str | None = None) ->
             else:
                 descriptions.append(_describe_disk_of(Path(file_without_space)))
 
-    # A call to an unresponsive file system may block for ever, so search in a thread that can be abandoned.
+    # A call to an unresponsive file system may block for ever, so search in a thread that can be abandoned. After such
+    # a timeout, no disk is reported as full.
     thread = threading.Thread(target=search, name="zrun-disks", daemon=True)
     thread.start()
     thread.join(LIMIT_S)
@@ -51,6 +52,7 @@ def _describe_disk_of(file: Path) -> str:
 def _find_full_disks(places: Iterable[Path]) -> list[str]:
     by_device: dict[int, str] = {}
     for wanted in places:
+        # A path that does not exist yet would be on the disk of its nearest existing parent.
         place = next((folder for folder in (wanted, *wanted.parents) if folder.exists()), wanted)
         try:
             disk = os.statvfs(place)
@@ -61,6 +63,7 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
 
         free = disk.f_bavail * disk.f_frsize
         size = disk.f_blocks * disk.f_frsize
+        # Some file systems report a total of 0 bytes or 0 inodes. They have no such limit, and are not full.
         if size and free < MIN_FREE_BYTES:
             by_device.setdefault(device, f"{mount} ({free} bytes free of {size})")
         elif disk.f_files and not disk.f_favail:

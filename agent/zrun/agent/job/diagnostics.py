@@ -61,7 +61,8 @@ async def collect_evidence(job: Job, incident: int) -> None:
         job.log.warning("cannot write diagnostics", incident=incident, error=str(error))
 
     user_code = torchrun.users_code(job.spec)
-    places = monitor_stacks.user_lines(stacks, user_code, Path(job.spec.workdir))
-    loader_places = monitor_stacks.loader_lines(stacks, user_code, Path(job.spec.workdir))
+    rank_lines = monitor_stacks.user_lines(stacks, user_code, Path(job.spec.workdir))
+    loader_lines = monitor_stacks.loader_lines(stacks, user_code, Path(job.spec.workdir))
     calls = monitor_stacks.library_calls(stacks, user_code)
-    job.feed(e.CollectEnded(incident, places, saving_ranks(stacks.own), loader_places, calls, working))
+    # `stacks.own` has the stacks of the ranks themselves, as opposed to those of their loader workers.
+    job.feed(e.CollectEnded(incident, rank_lines, saving_ranks(stacks.own), loader_lines, calls, working))

@@ -83,6 +83,7 @@ def _late_variables(launch: LaunchConfig) -> dict[str, str | None]:
 def rank_arguments(launch: LaunchConfig, rank: int) -> list[str]:
     """Return the rank's arguments, with `${local_rank}` replaced as torchrun would."""
     arguments = launch.spec.worker_arguments
+    # torchrun would not have started these processes, so nothing would have replaced the placeholder.
     if launch.spec.once_per_node or launch.spec.nodes_are_srun_tasks:
         return arguments
     return [Template(word).safe_substitute(local_rank=rank - min(launch.ranks)) for word in arguments]

@@ -1,8 +1,8 @@
 """Samples what an attempt's ranks use, and turns the growth detector's results into findings and evidence.
 
 The detector (decisions/growth/) looks for leaks of memory, open files and /dev/shm. A leak that will reach its limit
-becomes a finding, and after a failure `shortages` says what was running out. `zruns` is the memory that zrun itself
-holds, which must not count as the job's.
+becomes a finding, and after a failure `shortages` says what was running out. The memory that zrun itself holds, such as
+its snapshots, must not count as the job's.
 """
 
 import math
@@ -25,7 +25,7 @@ from zrun.wire.usage import NodeUsage
 
 INTERVAL_S: Final = 0.5
 CORE_SHARE: Final = 0.01
-"""Samples get rarer if they would take more of one core."""
+"""Samples get rarer if they would take more than this share of one core."""
 YOUNG_S: Final = 10.0
 """A training is *young* for this long after its first step. It is sampled more often, as a fast leak soon ends it."""
 YOUNG_INTERVAL_S: Final = 0.05
@@ -52,6 +52,7 @@ class GrowthMonitor:
         self._warn = warn
         self._detector = GrowthDetector(node)
         self._ends_at = time.monotonic() + min(max_duration_s or math.inf, _allocation_left_s())
+        """When the job's time is up. A leak matters only if it reaches its limit before then."""
         self._forecast_at = 0.0
         self._request: _Request | None = None
         self._results: deque[tuple[Sample, NodeUsage] | Exception] = deque()
@@ -93,21 +94,21 @@ class GrowthMonitor:
         step = self._request.step if self._request is not None else 0
         for worker in living:
             beat = worker.heartbeat
-            if beat is None or not worker.pid:
+            if beat is None or not worker.pid:  # the rank is still starting
                 continue
             ranks.append(LiveRank(worker.rank, worker.pid, beat.staged_bytes, beat.gpu_memory))
             step = max(step, beat.completed_step)
             if beat.phase not in {Phase.EXIT, Phase.DONE}:
                 self._in_step[worker.rank] = beat.phase in {Phase.FIRST_STEP, Phase.STEP}
 
-        before = self._request
+        previous_request = self._request
         self._request = _Request(ranks, zruns, step)
-        if before is None:
+        if previous_request is None:
             try:
                 threading.Thread(target=self._run, name="zrun-usage", daemon=True).start()
-            except RuntimeError as error:
+            except RuntimeError as error:  # the system refuses another thread
                 self._results.append(error)
-        elif step and not before.step:
+        elif step and not previous_request.step:
             # The first step has just completed, so the frequent samples must begin at once.
             self._wake.set()
 
@@ -122,7 +123,7 @@ class GrowthMonitor:
                 continue
 
             sample, usage = outcome
-            if sample.readings:
+            if sample.readings:  # there are none while no rank is running
                 self._detector.add(sample)
                 self._workers_peak |= _held_by_workers(sample)  # a union of Counters keeps the larger values
                 self.usage = usage
@@ -159,8 +160,10 @@ def _held_by_workers(sample: Sample) -> Counter[int]:
 
 
 def _allocation_left_s() -> float:
+    """Return the time until Slurm ends the allocation, or infinity if that is unknown."""
     ends = env.get("SLURM_JOB_END_TIME")
     left_s = int(ends) - time.time() if ends.isdecimal() else math.inf
+    # An end in the past is out of date, as when the time limit was extended after the variable was set.
     return left_s if left_s > 0 else math.inf
 
 

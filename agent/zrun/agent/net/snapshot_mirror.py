@@ -65,51 +65,55 @@ def find_sources(plan: LaunchPlan, ranks_here: int) -> list[MirrorSource]:
     for source_node_rank, holder in place_mirrors(plan.peers).items():
         if holder == plan.node_rank:
             peer = plan.peers[source_node_rank]
-            port = peer.port if plan.key else 0
+            port = peer.port if plan.key else 0  # requests to a snapshot server need the job's key
             ranks = plan.ranks_of(source_node_rank, ranks_here)
             sources.append(MirrorSource(peer.node, peer.address, port, key_for(plan.key), ranks, plan.attempt))
     return sources
 
 
 class Mirror:
-    """Mirrors one node for one job. `limit` returns the memory that it may use, and `warn` receives problems.
+    """Mirrors one node for one job. `allowed_bytes` returns the memory that it may use, and `warn` receives problems.
 
     One sync runs at a time, on a thread. Each attempt has its own `pace`, which only the event loop touches.
     """
 
-    def __init__(self, limit: Callable[[], int], warn: Callable[[str], None]) -> None:
+    def __init__(self, allowed_bytes: Callable[[], int], warn: Callable[[str], None]) -> None:
         self.pace = MirrorPace()
-        self._limit = limit
+        self._limit = allowed_bytes
         self._warn = warn
         self._attempt = 0
         self._task: asyncio.Task[None] | None = None
         self._warned: set[type[Exception]] = set()
 
-    def poll(self, source: MirrorSource, shim: ShimClient, own: Collection[int], now: float) -> None:
+    def poll(self, source: MirrorSource, shim: ShimClient, kept_ranks: Collection[int], now: float) -> None:
         """Start a sync if one is due.
 
         It is called on every loop iteration. A sync frees the local files of all ranks other than the source's and
-        those in `own`.
+        `kept_ranks`.
         """
         if source.attempt != self._attempt:
             self._attempt = source.attempt
             self.pace = MirrorPace()
         if now < self.pace.sync_at or (self._task is not None and not self._task.done()):
             return
-        self._task = asyncio.get_running_loop().create_task(self._sync(source, shim, own, self.pace))
+        self._task = asyncio.get_running_loop().create_task(self._sync(source, shim, kept_ranks, self.pace))
 
     def close(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    async def _sync(self, source: MirrorSource, shim: ShimClient, own: Collection[int], pace: MirrorPace) -> None:
+    async def _sync(
+        self, source: MirrorSource, shim: ShimClient, kept_ranks: Collection[int], pace: MirrorPace
+    ) -> None:
         loop = asyncio.get_running_loop()
 
         def on_copy() -> None:
             loop.call_soon_threadsafe(pace.copy_began, time.monotonic())
 
         try:
-            result = await asyncio.to_thread(sync_snapshots, source, f"/proc/{shim.pid}/fd", own, self._limit, on_copy)
+            result = await asyncio.to_thread(
+                sync_snapshots, source, f"/proc/{shim.pid}/fd", kept_ranks, self._limit, on_copy
+            )
             if result.needs_files:
                 shim.create_mirror_files(source.ranks)  # the files will exist by the next sync
         except InsufficientMemoryError as error:
@@ -148,10 +152,10 @@ class SyncResult:
 class _CopyLimits:
     """Ends the copy of a node's snapshot of `size` bytes once it exceeds the memory budget or is too slow."""
 
-    def __init__(self, size: int, limit: Callable[[], int], address: str) -> None:
+    def __init__(self, size: int, allowed_bytes: Callable[[], int], address: str) -> None:
         self.copied_bytes = 0
         self._size = size
-        self._limit = limit
+        self._limit = allowed_bytes
         self._address = address
         self._began_at = time.monotonic()
 
@@ -214,19 +218,22 @@ class _Original:
 def sync_snapshots(
     source: MirrorSource,
     folder: str,
-    own: Collection[int],
-    limit: Callable[[], int],
+    kept_ranks: Collection[int],
+    allowed_bytes: Callable[[], int],
     on_copy: Callable[[], None] = lambda: None,
 ) -> SyncResult:
     """Fetch the source's new snapshots, blocking. If there are any, `on_copy` is called first.
 
-    Raises OSError, SlowLinkError, or InsufficientMemoryError unless two snapshots of all the source's ranks fit in
-    `limit()` bytes.
+    `folder` has the local slots. Those of `kept_ranks`, such as this node's own ranks, are never freed.
+
+    Raises OSError or SlowLinkError. Raises InsufficientMemoryError if two snapshots of all the source's ranks need more
+    than `allowed_bytes()`.
     """
     source_memory = PeerMemory(source.address, source.port, source.key)
     try:
         newest = _newest_by_rank(source_memory, source)
         local_files = list_snapshot_files(folder)
+        # At first, the shim has no files for the source's ranks.
         if newest.keys() - local_files.keys():
             return SyncResult(needs_files=True)
 
@@ -236,15 +243,16 @@ def sync_snapshots(
         ]
         candidates = [_read_original(source_memory, snapshot) for snapshot in unmirrored]
         originals = [original for original in candidates if original is not None]
+        # Until the source has a snapshot of this attempt, files from an earlier attempt may still be needed.
         if newest:
-            _free_other_ranks(local_files, {*source.ranks, *own})
+            _free_other_ranks(local_files, {*source.ranks, *kept_ranks})
 
         if originals:
             # The size of each rank's mirror: that of its new snapshot, or else what its slots hold now.
             sizes = {rank: max(map(allocated_bytes, paths)) for rank, paths in local_slots.items()}
             sizes |= {original.snapshot.rank: original.needed for original in originals}
             # A rank that has no snapshot yet is taken to be like the others.
-            limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), limit, source.address)
+            limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), allowed_bytes, source.address)
             limits.check()
             on_copy()
             for original in originals:
@@ -260,10 +268,10 @@ def sync_snapshots(
     return SyncResult()
 
 
-def _newest_by_rank(memory: PeerMemory, source: MirrorSource) -> dict[int, PeerSnapshot]:
+def _newest_by_rank(source_memory: PeerMemory, source: MirrorSource) -> dict[int, PeerSnapshot]:
     """Return the newest snapshot that each of the source's own ranks has taken in this attempt."""
     newest: dict[int, PeerSnapshot] = {}
-    for snapshot in memory.copies():
+    for snapshot in source_memory.copies():
         if snapshot.rank not in source.ranks or snapshot.attempt != source.attempt:
             continue
         _, kind = parse_label(snapshot.name)
@@ -284,14 +292,14 @@ def _recency(path: str) -> tuple[int, int]:
     return (int(slot.header["attempt"]), int(slot.header["step"])) if slot is not None else (-1, -1)
 
 
-def _read(memory: PeerMemory, name: str, at: int, count: int) -> bytes:
+def _read(source_memory: PeerMemory, name: str, at: int, count: int) -> bytes:
     view = memoryview(bytearray(count))
-    return bytes(view[: memory.read_into(name, view, at)])
+    return bytes(view[: source_memory.read_into(name, view, at)])
 
 
-def _header_length(memory: PeerMemory, snapshot: PeerSnapshot) -> int | None:
+def _header_length(source_memory: PeerMemory, snapshot: PeerSnapshot) -> int | None:
     """Return the length of the snapshot's header, or None if its slot is being overwritten."""
-    raw = _read(memory, snapshot.name, snapshot.bytes - SEAL.size, SEAL.size)
+    raw = _read(source_memory, snapshot.name, snapshot.bytes - SEAL.size, SEAL.size)
     if len(raw) < SEAL.size:
         return None
     magic, size, header_bytes, digest = SEAL.unpack(raw)
@@ -300,51 +308,51 @@ def _header_length(memory: PeerMemory, snapshot: PeerSnapshot) -> int | None:
     return header_bytes if is_unchanged else None
 
 
-def _read_original(memory: PeerMemory, snapshot: PeerSnapshot) -> _Original | None:
+def _read_original(source_memory: PeerMemory, snapshot: PeerSnapshot) -> _Original | None:
     """Return None if the snapshot is being overwritten."""
-    if (header_bytes := _header_length(memory, snapshot)) is None:
+    if (header_bytes := _header_length(source_memory, snapshot)) is None:
         return None
     size = snapshot.bytes - SEAL.size - header_bytes
-    text = _read(memory, snapshot.name, size, header_bytes)
+    text = _read(source_memory, snapshot.name, size, header_bytes)
     if hashlib.sha256(text).hexdigest() != snapshot.seal:
         return None
     return _Original(snapshot, json.loads(text), size, text)
 
 
-def _copy(memory: PeerMemory, original: _Original, path: str, limits: _CopyLimits) -> None:
+def _copy(source_memory: PeerMemory, original: _Original, path: str, limits: _CopyLimits) -> None:
     """Replace the file with a mirror, or leave it empty."""
     with Path(path).open("r+b") as file:
         file.truncate(0)
         try:
             check_room(file.fileno(), original.needed)
-            _transfer(memory, original, file, limits)
+            _transfer(source_memory, original, file, limits)
         except BaseException:
             file.truncate(0)
             raise
 
 
-def _transfer(memory: PeerMemory, original: _Original, file: BinaryIO, limits: _CopyLimits) -> None:
+def _transfer(source_memory: PeerMemory, original: _Original, file: BinaryIO, limits: _CopyLimits) -> None:
     """The mirror is sealed last, and only if the original still is, so a partial copy is never valid."""
     buffer = memoryview(bytearray(min(_PIECE_BYTES, original.size)))
     for start, end in original.ranges():
         file.seek(start)
         while (at := file.tell()) < end:
             limits.check()
-            count = memory.read_into(original.snapshot.name, buffer[: end - at], at)
+            count = source_memory.read_into(original.snapshot.name, buffer[: end - at], at)
             if not count:
                 raise PeerMemoryError("the snapshot is being overwritten")
             file.write(buffer[:count])
             limits.copied_bytes += count
 
-    if _header_length(memory, original.snapshot) is None:
+    if _header_length(source_memory, original.snapshot) is None:
         raise PeerMemoryError("the snapshot has been overwritten")
     file.seek(original.size)
     file.write(original.trailer())
 
 
-def _free_other_ranks(files: Mapping[int, Mapping[str, str]], wanted: Collection[int]) -> None:
+def _free_other_ranks(files: Mapping[int, Mapping[str, str]], kept_ranks: Collection[int]) -> None:
     """Free the snapshots of ranks that have moved to other nodes."""
     for rank, kinds in files.items():
-        if rank not in wanted:
+        if rank not in kept_ranks:
             for path in kinds.values():
                 os.truncate(path, 0)

@@ -20,7 +20,9 @@ from zrun.restart.script_saves.tracker import Tracker
 LOG: Final = "loop-log"
 """A ledger event: the script adds to this file."""
 _MAX_LOGS: Final = 256
+"""Further logs are not entered in the ledger, so a restart does not know them as logs to protect."""
 _MAX_MEASURED: Final = 64
+"""A save has no size for further logs. If a resume puts one back, it keeps its rows from after the saved step."""
 
 
 def open_files() -> dict[Any, str]:

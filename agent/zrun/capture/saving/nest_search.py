@@ -62,7 +62,7 @@ class NestSearch:
             nest_and_frame = finding.find_nest(innermost, self._around_backward, self._reads_loader)
             if nest_and_frame is not None:
                 nest, _ = nest_and_frame
-                outcome = [level.place for level in nest.levels]
+                outcome = [level.place for level in nest.levels]  # the file and line of each loop
         except RefusalError as error:
             outcome = error.reason
         self._around_backward.clear()
@@ -91,15 +91,20 @@ class NestSearch:
 
         The ranks meet after certain steps. That would hang a job in which one of them may take fewer.
         """
-        size = self._rank.world_size
-        if size == 1:
+        world_size = self._rank.world_size
+        if world_size == 1:
             return
-        wrappers = [wrapper for wrapper in self.ddp_wrappers if dist.get_world_size(wrapper.process_group) == size]
-        if any(wrapper._join_config.enable for wrapper in wrappers):  # noqa: SLF001 - it has no public name
+
+        # A wrapper or a device mesh of only some ranks would not keep the other ranks in step.
+        wrappers_of_all_ranks = [
+            wrapper for wrapper in self.ddp_wrappers if dist.get_world_size(wrapper.process_group) == world_size
+        ]
+        if any(wrapper._join_config.enable for wrapper in wrappers_of_all_ranks):  # noqa: SLF001 - it has no public name
             raise RefusalError("the ranks may take different numbers of steps under Join")
-        trained = (
+
+        parameters = (
             parameter for group in optimizer_steps_of(self._rank).parameters_per_optimizer() for parameter in group
         )
-        mesh_sizes = (parameter.device_mesh.size() for parameter in trained if is_sharded(parameter))
-        if not wrappers and size not in mesh_sizes:
+        mesh_sizes = (parameter.device_mesh.size() for parameter in parameters if is_sharded(parameter))
+        if not wrappers_of_all_ranks and world_size not in mesh_sizes:
             raise RefusalError("neither DDP nor fully_shard makes all ranks step together")

@@ -5,8 +5,8 @@ the loader in `enumerate`, tqdm or a prefetcher, which must count the skipped ba
 *serves* as many batches as had been read, with one batch standing in for all that were skipped.
 
 For example, a pass that was saved after 40 batches keeps up to three reloaded ones. With batches 38 to 40, it serves
-batch 38 for the first 38 reads, and then 39 and 40. It is then *in place*, and after `stop_serving_stand_ins` it reads batch 41.
-The script trains on no stand-in, because the loop skips its body meanwhile.
+batch 38 for the first 38 reads, and then 39 and 40. It is then *in place*, and once the resume has ended the serving,
+it reads batch 41. The script trains on none of the served batches, because the loop skips its body meanwhile.
 """
 
 from collections import deque

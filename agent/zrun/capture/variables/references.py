@@ -60,7 +60,7 @@ class NodeLinker:
         return [self.indexes[id(value)]]
 
     def note_class(self, kind: type) -> None:
-        """Add a class and its bases to `classes`, as far as the script has defined them."""
+        """Add a class and its bases to `classes`, if the script has defined them. An Enum has only constants."""
         for base in kind.__mro__:
             if (
                 base not in self.classes
@@ -80,23 +80,28 @@ class NodeLinker:
         return [(position, item) for position, item in enumerate(view.items) if graph.is_node(node["items"][position])]
 
     def link_keyed_items(self, node: Node, view: View) -> list[tuple[Any, Any]]:
-        """Store a mapping's keys and items in its node. Return (label, value) for those that the walk must follow."""
+        """Store a mapping's keys and items in its node. Return (label, value) for those that the walk must follow.
+
+        A label names the value in its path. It is the key in a dict, and the position in any other mapping.
+        """
         assert view.keys is not None
         node["keys"] = [self.reference(key) for key in view.keys]
         node["items"] = []
 
-        items: list[tuple[Any, Any]] = []
+        to_follow: list[tuple[Any, Any]] = []
         for position, (key, item) in enumerate(zip(view.keys, view.items, strict=True)):
             if type(key) is int and key >= _ADDRESS:
                 raise refuse_value(node["path"], "has keys that look like addresses, which differ in a restart")
+            # A string key, as in `state["start"]`, is a name, to which the same rules apply as to an attribute's.
             reference = self._named_reference(node, key, item, None) if type(key) is str else self.reference(item)
             node["items"].append(reference)
             if graph.is_node(reference):
                 label = key if view.kind is Kind.DICT else position
-                items.append((label, item))
+                to_follow.append((label, item))
+            # The key may be an object too, as in a dict whose keys are parameters.
             if graph.is_node(node["keys"][position]):
-                items.append((f"key {position}", key))
-        return items
+                to_follow.append((f"key {position}", key))
+        return to_follow
 
     def link_members(self, node: Node, view: View, owner: Any) -> dict[str, Any]:
         """Store the attributes of `owner` in its node. Return those that the walk must follow."""

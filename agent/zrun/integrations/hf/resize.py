@@ -32,7 +32,7 @@ class TrainerResize:
     """Applies the stub step to one call of `train`. train_call.py and driver.py call, in this order:
 
         expect_checkpoint           if Trainer loads its own checkpoint, into which `_insert_stub` then puts the stub
-        plan, adapt                 when Trainer has computed the length of the training
+        plan, adapt_plan            when Trainer has computed the length of the training
         end_loading, correct_skip   when Trainer has derived its position
         begin                       after the restore
 
@@ -133,6 +133,7 @@ class TrainerResize:
         For a stream, `plan` may have capped the stub step. `skip_first_batches` must then get the full number.
         """
         position = self.resizer.position
+        # Only a capped stub step needs a correction. Trainer then skips some batches, but fewer than were trained.
         if self.stub_step is None or not 0 < skip < position.batches:
             return skip
         # In a resume from zrun's state, zrun positions the loader itself, and needs no such hook.

@@ -1,4 +1,7 @@
-"""Lists and validates Lightning's checkpoints without unpickling them."""
+"""Lists and validates Lightning's checkpoints without unpickling them.
+
+A checkpoint has a *seal* if zrun has recorded that it is complete, and of which step it is.
+"""
 
 import re
 from pathlib import Path
@@ -21,6 +24,7 @@ def checkpoint_dirs(trainer: Any) -> list[Path]:
             continue
         folder = Path(dirpath).absolute()
         folders.append(folder)
+        # Lightning's loggers number their folders, so an earlier attempt may have saved in another `version_N`.
         if _VERSION.fullmatch(folder.parent.name):
             folders += sorted(folder.parent.parent.glob(f"version_*/{folder.name}"))
     return list(dict.fromkeys(folders))
@@ -37,7 +41,7 @@ def search_dirs(trainer: Any) -> list[Path]:
 
 
 def list_checkpoints(folders: list[Path]) -> list[Candidate]:
-    """List the checkpoints, newest first. Symbolic links are skipped."""
+    """List the checkpoints, newest first, without symbolic links such as a `last.ckpt` that points to one of them."""
     candidates = [to_candidate(entry) for folder in folders for entry in _list_dir(folder)]
     return sorted(candidates, key=lambda candidate: (candidate.step, candidate.path.name), reverse=True)
 

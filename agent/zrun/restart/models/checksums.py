@@ -4,7 +4,8 @@ A large tensor is read as a square matrix of 64-bit words, and its row and colum
 depend on the order of addition, so every device gives the same result. A difference goes unnoticed only if it cancels
 in every row and every column, which takes at least four changed words.
 
-The host needs a dozen calls per checksum. Where one per tensor is not required, small tensors share that of their pack.
+Each checksum costs about a dozen calls into torch. So unless the caller needs one per tensor, small tensors are
+concatenated into a *pack*, which gets one checksum.
 """
 
 import hashlib
@@ -42,6 +43,7 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
     for index, tensor in enumerate(tensors):
         dtype = tensor.dtype
         size_limit = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
+        # A tensor of an unusual dtype, a sparse one and a large one each get a pack of their own.
         if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > size_limit:
             packs.append([index])
             continue
@@ -73,7 +75,7 @@ class Checksums:
                 batch = dict(enumerate(packs[start : start + _PACKS_PER_TRANSFER], start))
                 try:
                     self._add(batch)
-                except torch.OutOfMemoryError:
+                except torch.OutOfMemoryError:  # the device is full, so compute on the CPU, one pack at a time
                     for index, pack in batch.items():
                         self._add({index: [*map(on_cpu, pack)]})
 

@@ -4,8 +4,9 @@ Say that zrun asks for a save, called a *forced* save, and the program deletes `
 The Shield holds that checkpoint until the new one is complete. In the program's other calls, it holds the results of
 forced saves, the *extra saves*, to hide them from the program's rotation.
 
-`path` is where the program has a file, and `place` is where zrun holds it, alone in a folder. The Shield writes both to
-the *ledger*, the job's log of saves, so that the next attempt can put the file back after a kill.
+`path` is where the program has a file, as in `out/checkpoint-100`. `place` is where zrun holds it, as in
+`FOLDER/checkpoint-100`, where the folder contains nothing else. The Shield writes both to the *ledger*, the job's log
+of saves, so that the next attempt can put the file back after a kill.
 """
 
 import os
@@ -64,7 +65,7 @@ def _replace_unfinished_save(place: Path, path: Path, say: Callable[[str], objec
 
 def without_undone(entries: list[Entry]) -> list[Entry]:
     """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
-    # First drop those of a script's set-up, and then those of failed forced saves.
+    # zrun undoes operations in two cases: after a restarted script's set-up, and after a forced save that has failed.
     entries = history.without_put_back(entries)
     failed_saves = _failed_saves(entries)
     return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in failed_saves]

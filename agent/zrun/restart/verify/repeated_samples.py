@@ -1,8 +1,8 @@
 """Finds the samples that a step had in an earlier attempt, and reports what it means if a resume gives it others.
 
 Each attempt has a record of its batches, a `RankRecord`. There, `used_in(step)` gives the indices of a step's samples,
-and `loader_pass_by_step[step]` identifies its epoch as [the number of the loader's pass, the dataset's length, the number of ranks].
-A stream has no indices, so RepeatedStream compares digests of its content instead.
+and `loader_pass_by_step[step]` identifies its epoch: [2, 5000, 8] is the loader's pass 2, over 5,000 samples, on 8
+ranks. A stream has no indices, so RepeatedStream compares digests of its content instead.
 """
 
 from collections.abc import Sequence
@@ -79,21 +79,22 @@ class RepeatedSamples:
     def epoch_ended(self) -> list[Result]:
         """On rank 0, report how many samples the interrupted epoch has used both before and after the resume."""
         rank = self._rank
-        trained_samples = self._samples_before_save
+        samples_before_save = self._samples_before_save
         self._samples_before_save = set()
-        if not trained_samples or rank.rank != 0 or rank.batch_record is None:
+        if not samples_before_save or rank.rank != 0 or rank.batch_record is None:
             return []
 
         batches = rank.batch_record.read()
         first = self._resumed_step + 1
         # The first step's record may begin with batches that the script has read only to skip them.
         batch_size = len(self.earlier_batches.used_in(first))
-        used_samples = set(batches.used_in(first)[-batch_size:])
+        samples_after_resume = set(batches.used_in(first)[-batch_size:])
         for step, loader_pass in batches.loader_pass_by_step.items():
             if step > first and loader_pass == batches.loader_pass_by_step.get(first):
-                used_samples.update(batches.used_in(step))
+                samples_after_resume.update(batches.used_in(step))
 
-        if not (count := len(trained_samples & used_samples)):
+        if not (count := len(samples_before_save & samples_after_resume)):
             return []
+        # Only rank 0's samples were counted, and other ranks may have repeated more.
         amount = f"at least {count}" if rank.world_size > 1 else count
         return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]

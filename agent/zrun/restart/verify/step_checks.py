@@ -36,7 +36,7 @@ class StepChecks:
     """Each of three fields, while it is set, gives `before_update` something to do:
 
     - `to_record`: measure these steps, and store the values. A save fills it, through `record_steps`.
-    - `repeated_steps_check`: compare the steps with an earlier attempt's. A resume sets it, through a `compare_*` method.
+    - `repeated_steps_check`: compare the steps with an earlier attempt's. A resume sets it, through `compare_*`.
     - `rates`: record the learning rates, and after a resume also compare them. Only rank 0 has it.
     """
 
@@ -101,7 +101,7 @@ class StepChecks:
         is_unrounded = set(self._weights.take_digest().values()) <= set(reference.saved.values())
 
         # A forward pass may itself change weights, as an embedding with `max_norm` does (`reference.changed`). Its
-        # batch may differ after the resume, so the recorded values need not repeat, and are left out.
+        # batch may differ after the resume, so the recorded values need not repeat. They are then not compared.
         records = {} if reference.changed else self.recorder.read(save.attempt, save.step)
         tolerance = HOST_TOLERANCE if on_host and is_unrounded else DEVICE_TOLERANCE
         self.repeated_steps_check = ScriptSteps(self._rank, save.step, records, attempts, tolerance)
@@ -153,6 +153,7 @@ class StepChecks:
             self.recorder.add(step, parts, after_checkpoint=self.to_record.pop(step, False))
             self.is_recording = True
         if self.is_recording:
+            # `flush` returns whether all values have arrived. If not, the next step calls it again.
             self.is_recording = not self.recorder.flush(wait=is_compared)
         return measured
 
@@ -167,7 +168,7 @@ class StepChecks:
         from zrun.restart.verify import loop_measures  # it imports torch
 
         # Before the first update after a save, the state is still the saved one. But under torch.compile, this hook may
-        # run only after the update (`may_notify_after_update`).
+        # run only after the update.
         sees_saved_state = step == self._saved_step + 1 and not optimizer_steps.may_notify_after_update(optimizer)
 
         if self._training.source is StepSource.FRAMEWORK:

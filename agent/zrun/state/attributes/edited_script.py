@@ -22,7 +22,8 @@ class EditedScript:
 
     There are two ways to find them, and `warn` reports both:
 
-    - `value_to_restore` compares the old and new outlines, and so can name an edit, such as "starts as 0.2 now, not as 0.1".
+    - `value_to_restore` compares the old and new outlines, and so can name an edit, such as "starts as 0.2 now, not as
+      0.1".
     - `before_replacing` also covers what outlines miss, such as a tensor's values. It can only suspect an edit, because
       the script's source has changed and the restore overwrites the attribute.
     """
@@ -45,12 +46,13 @@ class EditedScript:
         """
         old_outline = record.get("outline")
         new_outline = self._outlines.get(path)
+        # An edit shows only as a difference between two outlines.
         if old_outline is None or new_outline is None or old_outline == new_outline:
             return saved
         merge = edits.Merge(is_state_dict=is_state_dict)
-        fitted = merge.merged(path, saved, old_outline, new_outline, get_live())
+        merged_value = merge.merged(path, saved, old_outline, new_outline, get_live())
         self._known_edits[path] = merge.overridden_edits
-        return fitted
+        return merged_value
 
     def before_replacing(self, path: str, record: Mapping[str, Any], live: Any) -> None:
         """Note whether the `live` value, which the restore is about to overwrite, may come from an edit.
@@ -76,6 +78,7 @@ class EditedScript:
             self._suspected_edits.add(path)
 
     def warn(self, restored: set[str], removed: list[str]) -> None:
+        """Warn of the edits at the `restored` paths, and of saved attributes that the script has `removed`."""
         rank = current_rank()
         for path in sorted(restored & self._known_edits.keys()):
             for edit in self._known_edits[path]:

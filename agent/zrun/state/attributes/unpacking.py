@@ -52,10 +52,10 @@ class Unpacker:
         self._written: set[int] = set()
         """The ids of the live tensors that have been filled. Two attributes may start out sharing one tensor."""
 
-    def restore_value(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
+    def restore_value(self, live: Any, saved: Any, is_clock_reading: Callable[[Any], bool]) -> Any:
         """Return the restored value: `live` itself, filled from `saved`, if that is possible, and else a new one.
 
-        `is_reading(value)` says whether the restarted script has read that value from a clock.
+        `is_clock_reading(value)` says whether the restarted script has read that value from a clock.
         """
         if saved is live:
             return live
@@ -65,21 +65,21 @@ class Unpacker:
         if is_clock(saved):
             # A timer such as `self.start = time.time()` starts over, so it keeps the value that the script has set.
             clock, seconds, starts_over = saved[CLOCK]
-            return live if starts_over and is_reading(live) else clocks.clock_value_after(clock, seconds)
+            return live if starts_over and is_clock_reading(live) else clocks.clock_value_after(clock, seconds)
         if is_stand_in(saved, DEFAULTDICT):
             factory, saved = saved[DEFAULTDICT]
             live = live if isinstance(live, dict) else self._defaultdict(factory)
 
         if isinstance(saved, dict):
-            return self._dict(live, saved, is_reading)
+            return self._dict(live, saved, is_clock_reading)
         if type(saved) in SEQUENCES:
-            return self._sequence(live, saved, is_reading)
+            return self._sequence(live, saved, is_clock_reading)
         return self._tensor(live, saved) if isinstance(saved, torch.Tensor) else _leaf(live, saved)
 
-    def _sequence(self, live: Any, saved: Any, is_reading: Callable[[Any], bool]) -> Any:
+    def _sequence(self, live: Any, saved: Any, is_clock_reading: Callable[[Any], bool]) -> Any:
         # Pair each saved item with the live one at its position, or with None if there is none.
         pairs = zip(chain(live if type(live) is type(saved) else (), repeat(None)), saved, strict=False)
-        values = [self.restore_value(old, new, is_reading) for old, new in pairs]
+        values = [self.restore_value(live_item, saved_item, is_clock_reading) for live_item, saved_item in pairs]
         if isinstance(saved, tuple):
             return tuple(values)
         sequence = live if type(live) is type(saved) else copy(saved)
@@ -87,15 +87,17 @@ class Unpacker:
         sequence.extend(values)
         return sequence
 
-    def _dict(self, live: Any, saved: dict[Any, Any], is_reading: Callable[[Any], bool]) -> Any:
+    def _dict(self, live: Any, saved: dict[Any, Any], is_clock_reading: Callable[[Any], bool]) -> Any:
         target = live if isinstance(live, dict) else copy(saved)
-        before = dict(live) if isinstance(live, dict) else {}
+        live_items = dict(live) if isinstance(live, dict) else {}
         factory = getattr(live, "default_factory", None)
         items = {}
         for key, item in saved.items():
             # An inner defaultdict's factory may be a lambda, which was not saved. The outer factory can recreate it.
-            needs_template = key not in before and factory is not None and is_stand_in(item, DEFAULTDICT)
-            items[key] = self.restore_value(factory() if needs_template else before.get(key), item, is_reading)  # type: ignore[misc]
+            needs_template = key not in live_items and factory is not None and is_stand_in(item, DEFAULTDICT)
+            items[key] = self.restore_value(
+                factory() if needs_template else live_items.get(key), item, is_clock_reading
+            )  # type: ignore[misc]
         target.clear()
         target.update(items)
         return target
@@ -103,6 +105,7 @@ class Unpacker:
     def _defaultdict(self, factory: list[str] | None) -> Any:
         """Return an empty defaultdict. `factory` is the module and name of a class, or None if it was a function."""
         kind = find_class(*factory) if factory is not None else None
+        # The dict will call its factory, so accept only a deque, a class of the script, or a plain Python class.
         if kind is None or not (kind is deque or self._finder.is_script(kind) or can_be_built(kind)):
             raise CheckpointError("it is a defaultdict that does not exist when training begins")
         return defaultdict(kind)
@@ -134,7 +137,7 @@ class Unpacker:
         if not placement.is_on(live, device):
             return saved.to(device, copy=True)
 
-        # `is_saved_elsewhere` finds a tensor that is restored elsewhere, such as a parameter, and must not be overwritten.
+        # `live` must not be overwritten if it is also another attribute, or is restored elsewhere, as a parameter is.
         holds_other_state = id(live) in self._written or self._finder.is_saved_elsewhere(live)
         # An inference tensor cannot be written, and neither can an expanded one, which has a stride of 0.
         if holds_other_state or live.is_inference() or 0 in live.stride():
@@ -147,6 +150,7 @@ class Unpacker:
 
 
 def _leaf(live: Any, saved: Any) -> Any:
+    """Fill a NumPy array in place if it fits. Return a copy of any other value."""
     are_arrays = is_array(saved) and is_array(live)
     if are_arrays and live.flags.writeable and (live.shape, live.dtype) == (saved.shape, saved.dtype):
         live[...] = saved

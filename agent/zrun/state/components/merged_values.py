@@ -1,9 +1,13 @@
 """Merges the values of all ranks. The first holder's value is shared, and differing ones are stored by rank.
 
-*Values* are the JSON side of a state: all but its tensors. A *part* is what one rank holds, or held in a snapshot.
-`parts.collect` sends one item for each part to rank 0, and `parts.compute_and_scatter` returns what rank 0 computes for each.
+*Values* are the JSON side of a state: all but its tensors. A *part* is what one rank holds, or held in a snapshot, and
+has that rank's number. A process that writes other ranks' snapshots to disk handles several parts.
 
-Ranks with the same keys form a group. Only its first rank sends all its values; the others send those that differ.
+`parts.collect` sends one item for each part to rank 0. `parts.compute_and_scatter` runs a function on rank 0, and
+returns to each part its item of the result.
+
+Parts with the same keys form a group, such as the ranks of one pipeline stage. Only its first part sends all its
+values; the others send those that differ.
 """
 
 import hashlib
@@ -29,25 +33,32 @@ def collect_values(parts: Parts, values: Sequence[Values], strategy: str) -> Cal
     # Each part sends a digest of its keys, and one of its values.
     digests = parts.collect([[sha(sorted(part_values))[:32], sha(part_values)[:32]] for part_values in values])
     groups: dict[str, list[int]] = {}
-    for part, (keys, _) in enumerate(digests if parts.consensus.rank == 0 else ()):
-        groups.setdefault(keys, []).append(part)
+    for part, (keys_digest, _) in enumerate(digests if parts.consensus.rank == 0 else ()):
+        groups.setdefault(keys_digest, []).append(part)
 
     def firsts() -> list[int]:
         """Return, for each part, the first part of its group. Only rank 0 calls this."""
-        return [groups[keys][0] for keys, _ in digests]
+        return [groups[keys_digest][0] for keys_digest, _ in digests]
 
     # Each part learns whether it is the first of its group, and if so sends all its values.
-    leading = parts.compute_and_scatter(lambda: [part == first for part, first in enumerate(firsts())])
-    bases = parts.collect([part_values if leads else None for part_values, leads in zip(values, leading, strict=True)])
+    first_flags = parts.compute_and_scatter(lambda: [part == first for part, first in enumerate(firsts())])
+    values_of_firsts = parts.collect(
+        [part_values if is_first else None for part_values, is_first in zip(values, first_flags, strict=True)]
+    )
 
     # A part that differs from its group's first gets the values of that one, and answers with the differences.
-    references = parts.compute_and_scatter(
-        lambda: [None if digests[part] == digests[first] else bases[first] for part, first in enumerate(firsts())]
+    baselines = parts.compute_and_scatter(
+        lambda: [
+            None if digests[part] == digests[first] else values_of_firsts[first] for part, first in enumerate(firsts())
+        ]
     )
     changes = parts.collect(
-        [_differing(part_values, base) if base else {} for part_values, base in zip(values, references, strict=True)]
+        [
+            _differing(part_values, baseline) if baseline else {}
+            for part_values, baseline in zip(values, baselines, strict=True)
+        ]
     )
-    return lambda: merge([(bases[group[0]], group) for group in groups.values()], strategy, changes)
+    return lambda: merge([(values_of_firsts[group[0]], group) for group in groups.values()], strategy, changes)
 
 
 def merge(groups: Sequence[tuple[Values, Sequence[int]]], strategy: str, changes: Sequence[Values] = ()) -> Values:

@@ -35,7 +35,7 @@ def seed_globals(for_python: int, for_torch: int, for_numpy: int) -> None:
 
 
 def seed_sample(value: int, own: Sequence[Seeder] = ()) -> None:
-    """Seed the global generators, and those that a dataset or collate_fn holds as its `own`."""
+    """Seed the global generators. `own` has a seeding function for each further one, such as a dataset's `self.rng`."""
     seed_globals(value, value, value)
     for number, seed_own in enumerate(own, 1):
         seed_own((value + number) % (1 << 64))

@@ -24,7 +24,8 @@ class SnapshotExchange:
     keeps its own costs as *uncharged* at first. Say that a snapshot has paused rank 0 for 0.3 s and rank 1 for 0.5 s.
     At the next meeting at which both are ready, each adds 0.5 s to the total, and sets its uncharged time to zero.
 
-    Call `step_done` after each step. For a snapshot, call `await_devices` and `exchange_measurements`, and then copy inside `timed_pause`.
+    Call `step_done` after each step. For a snapshot, call `await_devices` and `exchange_measurements`, and then copy
+    inside `timed_pause`.
     """
 
     def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
@@ -93,16 +94,15 @@ class SnapshotExchange:
             device_s: The delay on the device from an *overlapped* snapshot, which is copied during the next step.
             last_step: The step with which the training will end, or 0 if that is unknown.
             mirror_wait_s: How much longer the agents need to copy the previous snapshot to another node.
-            slot: The state of the slot that is written next.
+            slot: Whether the slot that is written next is ready, or is still being allocated or pinned.
 
         """
         started = time.perf_counter()
         is_sealing = snapshots.is_sealing  # a thread is still adding the previous snapshot's digests
         previous = snapshots.pending
-        lent_newer, lent_older = (
-            snapshots.slots_being_read()
-        )  # whether a checkpoint is being written from each of the two slots
-        if step > self._timed_from_step:
+        # A slot is *lent* while a checkpoint is being written from it.
+        lent_newer, lent_older = snapshots.slots_being_read()
+        if step > self._timed_from_step:  # otherwise there is no new step to time, and the last mean stays
             self._step_s = (started - self._steps_timed_from) / (step - self._timed_from_step)
 
         # Several meetings may follow one snapshot, which must be charged only once.
@@ -126,9 +126,9 @@ class SnapshotExchange:
             mirror_wait_s=mirror_wait_s,
             snapshot_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
             overlapped_s=previous.overlapped_s if previous is not None else 0.0,
-            torn=previous is not None and previous.was_overlap_discarded,  # an overlapped copy had to be discarded
-            bytes=previous.bytes * self._node_ranks if previous is not None else 0,
-            # The shortest time is wanted here, since only the last rank to arrive has not waited for the others.
+            torn=previous is not None and previous.was_overlap_discarded,
+            bytes=previous.bytes * self._node_ranks if previous is not None else 0,  # an estimate for the whole node
+            # Negated, so that the maximum gives the shortest time: only the last rank to arrive has not waited.
             negated_meeting_s=-self._last_meeting_s,
         )
         worst = RankReadings(*self._consensus.all_reduce_max(readings))

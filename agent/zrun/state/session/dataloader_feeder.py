@@ -53,8 +53,9 @@ class _NextBatch(NamedTuple):
 class DataLoaderFeeder(Feeder):
     """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It also saves the position.
 
-    The first `read` of an epoch opens a *pass*, which reads that epoch, and `end_epoch` drops it. If the loader
-    `can_skip_by_index`, its pass can skip batches by their indices. Any other loader is a stream, and must seek or read.
+    The first `read` of an epoch opens a *pass*, which reads that epoch, and `end_epoch` drops it. With a map-style
+    dataset, a pass can usually skip batches by index, without loading them. Any other loader is a *stream*, which must
+    seek with a saved state, or read up to its position.
     """
 
     kind = "dataloader"
@@ -118,9 +119,10 @@ class DataLoaderFeeder(Feeder):
         # With Accelerate's dispatcher, rank 0 reads for all. Only then do ranks depend on each other's seek.
         gather = self._ranks.gather if dispatch.is_dispatcher(self._data.loader) else None
         self._streams = Cursor([] if self._data.can_skip_by_index else [self._data.loader], gather)
-        """Saves the state of a stream, and seeks with it."""
+        """Saves the state of a stream, and seeks with it. It is unrelated to `cursor()`, which has only counters."""
         # A saved batch index is valid only while this layout stays the same.
         self._layout = [world_size, replica.size, self.length]
+        # A stream's workers each make their own batches, so its order also depends on these two settings.
         if not self._data.can_skip_by_index:
             self._layout += [getattr(self._data.base_loader, name, None) for name in ("num_workers", "batch_size")]
 
@@ -161,6 +163,7 @@ class DataLoaderFeeder(Feeder):
 
     def components(self) -> dict[str, Any]:
         """The objects to audit for unsaved state."""
+        # A resume reproduces the state of these datasets, by reading them again or through their `state_dict()`.
         is_dataset_saved = self._data.is_iterable or self._data.is_stateful
         return {
             "dataset": None if is_dataset_saved else self.dataset,
@@ -279,6 +282,7 @@ class DataLoaderFeeder(Feeder):
 
     def _restore_loader(self) -> None:
         """Return the workers and the sampler to the start of the restored epoch, and load the streams' state."""
+        # In an uninterrupted run, persistent workers would have been running since the first epoch.
         if self._data.can_skip_by_index and self.epoch and self._data.base_loader.persistent_workers:
             with preserve_states():  # starting workers draws a seed, which only the first epoch may do
                 passes.start_workers(self._data.loader)
@@ -326,6 +330,7 @@ class DataLoaderFeeder(Feeder):
         return self.epoch if self._epochs_end_together else min(self._ranks.gather_integers(self.epoch))
 
     def require_equal_steps(self, step: int) -> None:
+        """Raise UsageError if the ranks' streams differ in length. `attach` has checked an indexed loader's."""
         if not self._data.can_skip_by_index and len(steps := set(self._ranks.gather_integers(step))) > 1:
             raise UsageError(
                 f"the ranks ended epoch {self.epoch} at different steps: {sorted(steps)}",
@@ -424,12 +429,12 @@ class DataLoaderFeeder(Feeder):
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
         return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
 
-    def _compare_ranks(self, current: IndexedPass | StreamPass, batch: Any) -> None:
+    def _compare_ranks(self, current_pass: IndexedPass | StreamPass, batch: Any) -> None:
         """Check once that the sampler splits the data by data-parallel rank. Collective."""
         self._has_compared_ranks = True
         if self._data.can_skip_by_index:
             # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
-            _, indices_digest = current.state_dict()["next"] or (None, None)
+            _, indices_digest = current_pass.state_dict()["next"] or (None, None)
             check_split(self._context, self._ranks, self._replica, indices_digest, batch)
 
     def _advance(self) -> None:

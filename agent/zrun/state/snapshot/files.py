@@ -22,7 +22,7 @@ class Node:
     nodes: int
     ranks: range
     sibling_ranks: Sequence[int] = ()
-    """The ranks of the other nodes on its host."""
+    """The ranks of the other nodes on its host. There are such *siblings* if, say, two pods share a machine."""
 
     @property
     def host_ranks(self) -> frozenset[int]:
@@ -35,8 +35,8 @@ def this_node(world_size: int) -> Node:
     nodes = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
     peers = Peers.from_json(env.get(env.PEERS))
     # If the nodes have different numbers of ranks, the agent gives this node's range: "4:6" means ranks 4 and 5.
-    if uneven := env.get(env.NODE_RANKS):
-        return Node(number, nodes, range(*map(int, uneven.split(":"))), peers.sibling_ranks)
+    if rank_range := env.get(env.NODE_RANKS):
+        return Node(number, nodes, range(*map(int, rank_range.split(":"))), peers.sibling_ranks)
 
     per_node = world_size // nodes
     sibling_ranks = tuple(
@@ -51,7 +51,7 @@ def find_local_files() -> dict[int, SnapshotPaths]:
     The result is empty if there is no shim or its files are inaccessible.
     """
     return {
-        rank: tuple(kinds[slot] for slot in SNAPSHOT_SLOTS)
-        for rank, kinds in list_snapshot_files(env.get(env.MEMORY)).items()
-        if {*SNAPSHOT_SLOTS} <= kinds.keys()
+        rank: tuple(path_by_slot[slot] for slot in SNAPSHOT_SLOTS)
+        for rank, path_by_slot in list_snapshot_files(env.get(env.MEMORY)).items()
+        if {*SNAPSHOT_SLOTS} <= path_by_slot.keys()
     }

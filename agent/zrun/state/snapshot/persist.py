@@ -90,6 +90,7 @@ def persist_newest(
     previous = reads.retry(find_newest)
     NodeWriter(directory, job, name, node_rank, status).run()
     newest = reads.retry(find_newest)
+    # No writer has added a checkpoint, as when the disk was already as new as the snapshots.
     if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
         return {}
 

@@ -75,7 +75,6 @@ class SnapshotRestorer:
             else:
                 with self._reader(snapshot) as source:
                     progress = finish_restore(source, train_state, self._warn)
-                # `has_own_checkpoint` says whether the job also has a checkpoint of its own on disk.
                 return RestoreResult(
                     progress,
                     None,
@@ -88,7 +87,7 @@ class SnapshotRestorer:
         return None
 
     def preview(self, directory: StoragePath) -> Progress | None:
-        """The progress of the step that `restore` tries first."""
+        """Return the progress of the newest snapshot whose manifest all ranks can read, without loading its state."""
         for _, snapshot in self._search.candidates(directory):
             failures = self._gather_failures(_manifest_problem(snapshot))
             if failures is None and not isinstance(snapshot, str):
@@ -103,7 +102,7 @@ class SnapshotRestorer:
         reason = self._gather_failures(_find_misfit(snapshot, train_state, fingerprint))
         if reason is not None:
             return _Failure(reason, may_be_transient=False)
-        if isinstance(snapshot, str):
+        if isinstance(snapshot, str):  # for the type checker: `_find_misfit` has reported this case
             return _Failure(snapshot, may_be_transient=False)
         return self._load(snapshot, train_state, allowed)
 
@@ -113,15 +112,16 @@ class SnapshotRestorer:
         may_be_transient = False
         self.has_modified_state = True
         # A snapshot may omit frozen tensors. The reader lists those that it cannot find in the base model's files.
-        lacking: list[str] = []
+        missing_tensors: list[str] = []
         searched_places = ""
         try:
             with self._reader(snapshot) as source:
-                source.missing_tensors = lacking
+                source.missing_tensors = missing_tensors
                 train_state.load(source)
                 searched_places = describe_places(source.model_files.paths)
         except Exception as error:  # the other ranks are waiting, and all can fall back to disk
             own_failure = message_of(error) or type(error).__name__
+            # A damaged snapshot would fail again, and a timeout would take as long again. Others get a second try.
             may_be_transient = not isinstance(error, CheckpointError | TimeoutError)
 
         reason = self._gather_failures(own_failure)
@@ -130,7 +130,7 @@ class SnapshotRestorer:
 
         # If any rank lacks frozen tensors, this raises on all, unless the user has allowed that.
         origin = Incomplete(f"the snapshot of step {snapshot.key.step}", snapshot.manifest, searched_places)
-        check_frozen(self._consensus, allowed, self._warn, origin, lacking)
+        check_frozen(self._consensus, allowed, self._warn, origin, missing_tensors)
         return None
 
     def _reader(self, snapshot: Snapshot) -> SnapshotReader:

@@ -147,7 +147,10 @@ class Submitter:
         return Exit.TIMED_OUT if code == Exit.PREEMPTED and _gave_up_waiting(target.status()) else code
 
     def watch(self) -> int:
-        """On the other pods: return only if the run, which this pod has seen live, gave up waiting for a pod."""
+        """On the other pods: return only if the run gives up waiting for a pod.
+
+        A run that had given up before this pod saw it live does not count, because pod 0 may be about to resume it.
+        """
         own_run = None
         was_live = False
         while True:
@@ -207,6 +210,7 @@ class Submitter:
         with suppress(NotFoundError):
             return decode_status(self.client.status(run.job))["state"]
         state = read_state(run) or None
+        # A run that has ended for good needs no coordinator. A live or preempted one cannot continue without it.
         if state is None or state in FINAL - {JobState.PREEMPTED}:
             return state
         raise UsageError(
@@ -217,20 +221,21 @@ class Submitter:
     def _wait_until_resumable(self, run: RunFolder) -> bool:
         """Wait for another workload's run to end, and return whether to resume it. Its pods may still be saving."""
         pod_seen_at = time.monotonic()
-        abandoned = False
+        has_stopped_it = False
         if self._state(run) not in FINAL:
             console.say(f"zrun: {run.job} is live in another workload; waiting until that one is deleted")
         while (state := self._state(run)) not in FINAL:
             nodes = self.client.call("GET", "/api/nodes")["nodes"]
             if any(run.job in node["jobs"] and node["state"] != "away" for node in nodes):
                 pod_seen_at = time.monotonic()
-            elif not abandoned and time.monotonic() - pod_seen_at >= ABANDONED_S:
+            elif not has_stopped_it and time.monotonic() - pod_seen_at >= ABANDONED_S:
+                # Its pods are gone, so the run would wait for them in vain. Stop it, so that it can be resumed here.
                 with suppress(UsageError):  # it has just ended
                     self.client.send_command(run.job, "stop", {"now": True})
-                    abandoned = True
+                    has_stopped_it = True
             time.sleep(POLL_S)
 
-        if state == JobState.PREEMPTED or (abandoned and state == JobState.STOPPED):
+        if state == JobState.PREEMPTED or (has_stopped_it and state == JobState.STOPPED):
             return True
         console.say(f"zrun: the last run of {self.spec.name}, {run.job}, is {state}")
         return False

@@ -21,6 +21,7 @@ class Progress:
         self._stream = stream or sys.stderr
         self._in_place = self._stream.isatty()
         self._shown = ""
+        """The text that is on the terminal's last line now."""
         self._printed_at = time.monotonic() if now is None else now
         self._printed = (-1, False)
         """The step of the last plain line, and whether the job stood still."""
@@ -41,7 +42,7 @@ class Progress:
         # After a restart, the status keeps the old step until the new attempt has made one.
         is_of_earlier_attempt = bool(status["attempts"]) and not status["attempts"][-1]["last_step"]
         running = status["state"] == "RUNNING" and not is_of_earlier_attempt
-        if now < self._bar_until:
+        if now < self._bar_until:  # the script's own bar is showing
             return
         if not running or not step:
             self.clear()
@@ -54,11 +55,12 @@ class Progress:
                 self._shown = text
             return
 
-        news = (step, (status["no_progress_s"] or 0.0) >= BUSY_PAUSE_S)
-        if now - self._printed_at >= _PLAIN_EVERY_S and news != self._printed:
+        # In a log file, print a line only for a new step, or when the job begins or ceases to stand still.
+        step_and_stall = (step, (status["no_progress_s"] or 0.0) >= BUSY_PAUSE_S)
+        if now - self._printed_at >= _PLAIN_EVERY_S and step_and_stall != self._printed:
             self._write(text + "\n")
             self._printed_at = now
-            self._printed = news
+            self._printed = step_and_stall
 
     def clear(self) -> None:
         if self._in_place and self._shown:
@@ -99,6 +101,7 @@ def format_progress(status: JobStatus) -> str:
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
     parts += [_format_loss(status, name) for name in losses]
+    # During a hang or a restart, the last speed and its ETA would mislead.
     advancing = is_advancing(status, status["incidents"])
     if advancing and isinstance(metrics.get("tokens_s"), int | float):
         parts.append(f"{metrics['tokens_s']:,.0f} tokens/s")

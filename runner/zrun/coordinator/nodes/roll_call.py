@@ -29,9 +29,7 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
     collective has reported its standings. The caller tries again with later reports.
     """
     node_entries = [table.nodes[node] for node in nodes if node in table.nodes]
-    standings = {
-        rank: positions for entry in node_entries for rank, positions in entry.collective_positions(job).items()
-    }
+    standings = {rank: standing for entry in node_entries for rank, standing in entry.collective_positions(job).items()}
     mismatch = describe_mismatch(standings)
 
     ddp_has_raised = False
@@ -53,7 +51,7 @@ def call_roll(job: str, table: NodeTable, attempt: int, nodes: Sequence[str], re
                 nodes_of_finished_ranks[row.rank] = entry.node
 
     if not mismatch:
-        # `collectives_entered` is 0 until a rank's first collective, so such a rank has no standings to wait for.
+        # A rank that has entered no collective has no standings to wait for.
         have_all_reported = all(
             rank in standings or rank in nodes_of_finished_ranks or not row.collectives_entered
             for rank, row in heartbeats.items()

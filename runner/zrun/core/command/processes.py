@@ -48,7 +48,7 @@ _POLL_S: Final = 0.02
 
 def await_launches(folder: CommandFolder) -> None:
     """Wait for the jobs below the command, and for launchers that it has left running in the background."""
-    # `requested_exit_status()` has an exit status once the command is to end. A launcher that has no job yet is then not awaited.
+    # Once the command has been asked to exit, a launcher that has no job yet is no longer awaited.
     while folder.running_takeovers() or (folder.requested_exit_status() is None and is_launching()):
         time.sleep(_POLL_S)
 
@@ -155,9 +155,11 @@ class Escapes:
         """Return the warning about this process, or "" if it needs none."""
         words = self._shown_words(stat.pid)
         line = shlex.join(words)
-        if "multiprocessing" in line or _words(stat.pid) == _words(stat.ppid):  # a worker, or a fork before its exec
+        # A worker of multiprocessing, or a fork that still has its parent's arguments, is part of its parent's work.
+        if "multiprocessing" in line or _words(stat.pid) == _words(stat.ppid):
             return ""
 
+        # For example, `ssh node2 torchrun train.py`.
         if _program(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
 
@@ -165,6 +167,7 @@ class Escapes:
         # and say nothing if the agent has already taken in such a group.
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
+
         if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
             rank_count = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
             script = shlex.join(word for word in words[1:] if word != "-u")
@@ -173,7 +176,8 @@ class Escapes:
                 f"this in its place: zrun --nproc-per-node {rank_count} {script}"
             )
 
-        # The upper bound keeps the memory map from being read at every later scan.
+        # A plain `python train.py` runs for long, has loaded torch, and has no job of zrun below it. The upper bound on
+        # its age keeps its memory map from being read at every later scan.
         has_just_become_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
         if (
             has_just_become_long

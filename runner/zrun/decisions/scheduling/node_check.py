@@ -58,11 +58,12 @@ class PairResult:
 
 @dataclass(frozen=True, slots=True)
 class CheckVerdict:
-    """`faulty_nodes` and `inconclusive_nodes` map nodes to their problems. `failed_links` are failed pairs whose nodes passed with others."""
+    """The conclusion from both rounds. Each dict maps nodes to a description of their problem."""
 
     passed_nodes: list[str]
     faulty_nodes: dict[str, str]
     failed_links: list[Pair]
+    """The pairs that have failed, although both of their nodes have passed with other partners."""
     inconclusive_nodes: dict[str, str]
     set_aside: dict[str, str] = field(default_factory=dict)
     """Nodes that were not waited for, as their all-reduce with a good partner took too long. They may be just slow."""
@@ -106,6 +107,7 @@ def second_round(nodes: Sequence[str], results: Sequence[PairResult]) -> list[Pa
         suspects *= len(good)
     if good:
         # The good nodes take turns: a and b with c, d and e give (a, c), (b, d) and (a, e).
+        # Suspects for which no turn is left are not tested again, and may stay inconclusive.
         return list(zip(good * _MAX_PAIRS_PER_NODE, suspects, strict=False))
     return _pair_with_other_neighbours(nodes)
 
@@ -145,7 +147,7 @@ def evaluate(nodes: Sequence[str], results: Sequence[PairResult]) -> CheckVerdic
             if own_outcome.stage == "compute" and has_any_computed:
                 faulty[node] = own_outcome.describe()
             elif result.failed and partner in passed and all(outcome.stage != "compute" for outcome in result.outcomes):
-                # Its all-reduce has failed with a partner that has passed with another node.
+                # Both have computed, so the all-reduce has failed. The partner has passed that with another node.
                 faulty[node] = problems[node]
 
     return CheckVerdict(

@@ -118,7 +118,7 @@ class SlowdownDetector:
         around_change = windows[change_index - 1 : change_index + 1]
         self.steady_since = _step_of_change(around_change, math.exp(old_level), math.exp(new_level))
 
-        if new_level < old_level:
+        if new_level < old_level:  # the job has become faster, as after its warm-up
             return []
         finding = _describe(self.steady_since, before, self._windows)
         self._reported.append(_Reported(finding, old_level))
@@ -191,6 +191,7 @@ def _describe(step: int, before: Sequence[_Window], after: Sequence[_Window]) ->
     now_s = sum(now.values())
 
     most_grown_part = max(now, key=lambda name: now[name] - usual[name])
+    # The part "unknown" is time in the loader during which the GPU may still have been busy.
     label = "the time of reads that may overlap GPU work" if most_grown_part == "unknown" else LABELS[most_grown_part]
     text = (
         f"steps take {now_s / usual_s:.1f} x as long since step {step} ({_format(usual_s)} to {_format(now_s)}); "

@@ -47,11 +47,16 @@ class ViewCache:
         return view
 
     def _attempt(
-        self, job: Job, attempt: AttemptRecord, ended: Mapping[int, Incident], now: float | None, wall_clock: WallClock
+        self,
+        job: Job,
+        attempt: AttemptRecord,
+        ending_incidents: Mapping[int, Incident],
+        now: float | None,
+        wall_clock: WallClock,
     ) -> AttemptStatus:
         view: AttemptStatus = {
             **attempt_summary(job, attempt, now, wall_clock),
-            "ends": rank_exits_view(attempt, ended.get(attempt.number)),
+            "ends": rank_exits_view(attempt, ending_incidents.get(attempt.number)),
         }
         if _is_final(job, attempt.number):
             self._attempts[attempt.number] = view
@@ -61,7 +66,8 @@ class ViewCache:
 def _was_healthy_pause(incident: Incident) -> bool:
     """Return whether the suspect was working and then continued, so that the incident is not worth listing.
 
-    Events of zrun 0.1.0 carry no timeout, and stay listed.
+    An example is a long save on rank 0. Two kinds stay listed all the same: a suspicion of slowness, and one from zrun
+    0.1.0, whose events carry no timeout.
     """
     suspected = incident.suspected
     return (
@@ -119,6 +125,7 @@ def _resumed(attempt: AttemptRecord) -> ResumedFrom | None:
     if attempt.resumed_step is None and attempt.restored is not None:
         step, tier = attempt.restored
         return {"tier": tier or "disk", "step": step}
+    # There was no resume, or its source is unknown: neither a checkpoint's path nor a tier was reported.
     if attempt.resumed_step is None or (attempt.resumed_from is None and attempt.resumed_tier is None):
         return None
     return {"tier": attempt.resumed_tier or "disk", "step": attempt.resumed_step}

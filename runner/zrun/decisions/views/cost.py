@@ -16,21 +16,28 @@ from zrun.decisions.views.schema import IncidentCost
 
 def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
     """Return None for an incident that has not ended its attempt."""
-    ended = job.find_attempt(incident.attempt)
-    following = job.find_attempt(incident.attempt + 1)
-    if incident.suspicion or ended is None or ended.incident != incident.number or ended.ended_at is None:
+    failed_attempt = job.find_attempt(incident.attempt)
+    next_attempt = job.find_attempt(incident.attempt + 1)
+    if (
+        incident.suspicion
+        or failed_attempt is None
+        or failed_attempt.incident != incident.number
+        or failed_attempt.ended_at is None
+    ):
         return None
-    if following is not None and incident.closed_at is not None and incident.closed_at < following.ordered_at:
-        following = None  # the job ended, and was resumed later
-    setup_s, restore_s, first_step_s = _start_parts(following)
+    if next_attempt is not None and incident.closed_at is not None and incident.closed_at < next_attempt.ordered_at:
+        next_attempt = None  # the job ended, and was resumed later
+    setup_s, restore_s, first_step_s = _start_parts(next_attempt)
     return {
         "detection_s": rounded(incident.detected_s),
-        "teardown_s": rounded(ended.ended_at - incident.opened_at - incident.stood_s),
-        "waiting_s": None if following is None else rounded(incident.stood_s + following.ordered_at - ended.ended_at),
+        "teardown_s": rounded(failed_attempt.ended_at - incident.opened_at - incident.stood_s),
+        "waiting_s": None
+        if next_attempt is None
+        else rounded(incident.stood_s + next_attempt.ordered_at - failed_attempt.ended_at),
         "setup_s": rounded(setup_s),
         "restore_s": rounded(restore_s),
         "first_step_s": rounded(first_step_s),
-        "repeated_s": rounded(_repeated_s(incident, ended)),
+        "repeated_s": rounded(_repeated_s(incident, failed_attempt)),
     }
 
 
@@ -40,19 +47,20 @@ def _start_parts(attempt: AttemptRecord | None) -> tuple[float | None, float | N
         return None, None, None
     whole = attempt.started_at - attempt.ordered_at
     setup_s = whole - (attempt.restore_s or 0.0) - (attempt.first_step_s or 0.0)
-    if setup_s < 0:  # machine time stood still while no coordinator ran
+    if setup_s < 0:  # `whole` is too short, because the job's clock stands still while no coordinator runs
         return None, attempt.restore_s, None
     return setup_s, attempt.restore_s, attempt.first_step_s
 
 
-def _repeated_s(incident: Incident, ended: AttemptRecord) -> float | None:
+def _repeated_s(incident: Incident, failed_attempt: AttemptRecord) -> float | None:
     """Return the lost steps at the average pace of the attempt that made them."""
     if not incident.steps_lost:
-        return incident.steps_lost
-    steps = ended.highest_completed_step - (ended.first_step or 0)
-    if ended.started_at is None or not ended.first_step or steps <= 0:
+        return incident.steps_lost  # 0, or None if it is unknown
+    steps = failed_attempt.highest_completed_step - (failed_attempt.first_step or 0)
+    # The pace is measured from the end of the first step, so it needs at least one more.
+    if failed_attempt.started_at is None or not failed_attempt.first_step or steps <= 0:
         return None
-    trained_s = incident.opened_at - (incident.detected_s or 0.0) - ended.started_at
+    trained_s = incident.opened_at - (incident.detected_s or 0.0) - failed_attempt.started_at
     return incident.steps_lost * trained_s / steps if trained_s > 0 else None
 
 

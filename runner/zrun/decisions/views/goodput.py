@@ -69,17 +69,17 @@ def time_by_cause(
     """
     end = job.ended_at if job.ended_at is not None else now
     spent = _in_stages(job, end)
-    hung = _total_hung_s(job, end, standstill)
-    unseen = _unseen_s(job, end)
-    saving = _total_saving_s(job, saves)
-    productive = _total_productive_s(job, end, completed, standstill, saves)
+    hung_s = _total_hung_s(job, end, standstill)
+    unseen_s = _unseen_s(job, end)
+    saving_s = _total_saving_s(job, saves)
+    productive_s = _total_productive_s(job, end, completed, standstill, saves)
 
     # So far, "train" is all the time in RUNNING. Each of these causes takes its part out of that.
     for cause, seconds in (
-        ("hang", hung),
-        ("unseen", unseen),
-        ("save", saving),
-        ("again", spent["train"] - hung - unseen - saving - productive),
+        ("hang", hung_s),
+        ("unseen", unseen_s),
+        ("save", saving_s),
+        ("again", spent["train"] - hung_s - unseen_s - saving_s - productive_s),
     ):
         spent[cause] = min(spent["train"], max(0.0, seconds))
         spent["train"] -= spent[cause]
@@ -128,9 +128,9 @@ def _total_hung_s(job: Job, end: float, standstill: Standstill) -> float:
     """Return how long the job stood still while it was RUNNING. An attempt's hang and its standstill overlap."""
     hung = _hung_by_attempt(job, end)
     for attempt, span in _standstills(job, standstill):
-        goes_on = attempt is job.latest_attempt and job.stage is Stage.RUNNING
+        is_still_running = attempt is job.latest_attempt and job.stage is Stage.RUNNING
         # The job was last seen RUNNING at `span.until`, and has left that stage within one sampling interval (EVERY_S).
-        until = end if goes_on else min(end, span.until + EVERY_S)
+        until = end if is_still_running else min(end, span.until + EVERY_S)
         hung[attempt.number] = max(hung.get(attempt.number, 0.0), until - span.since)
     return sum(hung.values())
 
@@ -175,14 +175,15 @@ def _productive_s(attempts: Sequence[AttemptRecord], index: int, end: float, com
         return 0.0
 
     is_latest = index == len(attempts) - 1
-    reached = max(attempt.completed, completed if is_latest else 0)
+    last_step = max(attempt.completed, completed if is_latest else 0)
     seconds = max(0.0, (attempt.ended_at if attempt.ended_at is not None else end) - attempt.started_at - idle_s)
     steps_before = (attempt.first_step or 1) - 1
-    steps = reached - steps_before
+    steps = last_step - steps_before
+    # Nothing is lost if no restart has followed yet, or if the attempt has completed no step.
     if is_latest or steps <= 0:
         return seconds
 
     # The first later attempt with a known starting point shows how many steps were kept. Without one, all were.
     starting_steps = (0 if later.started_over else later.resumed_step for later in attempts[index + 1 :])
-    resumed_step = next((step for step in starting_steps if step is not None), reached)
+    resumed_step = next((step for step in starting_steps if step is not None), last_step)
     return seconds * max(0.0, min(1.0, (resumed_step - steps_before) / steps))

@@ -21,6 +21,7 @@ _TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {
 def next_step(job: Job) -> str | None:
     """Return what the user should do next, or None if that is a plain `zrun resume`."""
     hint = _failure_hint(job)
+    # A job that still runs, or has succeeded, needs no advice on how to continue.
     if job.spec is None or not job.has_ended or job.state is JobState.SUCCEEDED:
         return hint
     # zrun has only observed the job, and has nothing to resume from. So the user continues as without zrun.
@@ -33,6 +34,7 @@ def next_step(job: Job) -> str | None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
 
     point = find_resume_point(job)
+    # The script has a save, but its last restart did not load it.
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
         return _advise_restart_args(job, job.spec)
     if job.spec.torchrun is not None:
@@ -51,6 +53,7 @@ def _advise_command(job: Job, spec: JobSpec, hint: str | None) -> str:
     """Advise on a job that was typed as a command."""
     if job.state is JobState.PREEMPTED and not spec.observe:
         return _advise_preempted_command(job, spec)
+    # With nothing to resume from, the command can simply start over.
     if job.state is JobState.FAILED and not hint and not _may_have_progress(job, spec):
         return f"fix the cause, then {same_command(spec.nodes_max)}"
     return for_torchrun_form(hint or "zrun resume", job.job, spec.nodes_max)

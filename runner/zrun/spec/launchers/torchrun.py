@@ -51,6 +51,7 @@ _IGNORED: Final = {
 _FLAGS: Final = ("standalone", "module", "no-python", "run-path", "virtual-local-rank")
 """The options that take no value."""
 _WITHOUT_VARIABLE: Final = ("logs-specs", "numa-binding")
+"""The options that torchrun does not read from a `PET_*` variable."""
 
 PARSER: Final = OptionParser(
     "torchrun",
@@ -88,6 +89,7 @@ def parse_with_installed(
         return parser.parse(words)
 
     installed = installed_torchrun.read_options()  # maps each name to whether it is a flag
+    # The options in `advice` are not new: zrun knows them, and rejects them with that advice.
     newer = [name for name in installed if name not in parser.names and name not in PARSER.advice]
     flags = [name for name in newer if installed[name]]
     pairs, program = replace(parser, names=(*parser.names, *newer), flags=(*parser.flags, *flags)).parse(words)

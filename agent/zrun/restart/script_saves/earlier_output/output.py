@@ -44,9 +44,9 @@ from zrun.watch.rank.context import RankContext
 class EarlierOutput:
     """Records the folders that the script creates, and carries out what retries.py decides.
 
-    Each attempt calls `restore_set_aside_folders` and `set_aside` before the script, `set_up_passed` before anything looks for a
-    checkpoint to resume from, and finally `script_ended`. The callers catch unexpected errors, and do not count the
-    file operations of these methods as the script's.
+    Each attempt calls `restore_set_aside_folders` and `set_aside` before the script, `set_up_passed` before anything
+    looks for a checkpoint to resume from, and finally `script_ended`. The callers catch unexpected errors, and do not
+    count the file operations of these methods as the script's.
 
     `entries` are the ledger's entries from earlier attempts, and `checkpoints` the files of their checkpoints. The
     `handover` passes the newest checkpoint to the script, as through a `--resume` option.
@@ -67,7 +67,7 @@ class EarlierOutput:
         ]
         self._state = retries.at_start(proposed, env.get(env.RESTART_CAUSE))
         self._aside_paths = {folder: output_folders.place_of(folder, ledger) for folder in self._state.folders}
-        """Maps each folder that is set aside to its *place*, the temporary path that it has meanwhile."""
+        """Maps each folder that is set aside to its temporary *place*, such as `out` to `out.aside-JOB-3`."""
         self._created = CreatedPaths(ledger)
         self.is_set_up_over = False
         """The set-up has passed or failed."""
@@ -83,7 +83,7 @@ class EarlierOutput:
         return _rebased(path, self._aside_paths)
 
     def home_of(self, path: Path) -> Path:
-        """The reverse of `locate`."""
+        """The reverse of `locate`: `out.aside-JOB-3/last.pt` gives `out/last.pt`."""
         return _rebased(path, {place: folder for folder, place in self._aside_paths.items()})
 
     # Before the script
@@ -110,7 +110,9 @@ class EarlierOutput:
                     )
             except OSError as error:
                 problem = f"zrun cannot rename {folder} for the script's set-up: {error}"
-                if find_outage_of(error) is not None:  # another failure would count as proof that no rename helps
+                # In a storage outage, end the attempt. Otherwise the set-up would fail with the folder still there,
+                # and zrun would conclude that a rename does not help.
+                if find_outage_of(error) is not None:
                     raise UnreadableError(problem) from None
                 self._rank.warn(problem)
 
@@ -159,7 +161,7 @@ class EarlierOutput:
                 self._rank.report_change(message)
         except OSError as error:
             problem = f"zrun cannot move the job's earlier output from {place} back to {folder}: {error}"
-            if find_outage_of(error) is not None:  # the next attempt finishes the work
+            if find_outage_of(error) is not None:  # the storage is down, and the next attempt finishes the move
                 raise UnreadableError(problem) from None
             raise ResumeRiskError(problem, "Move its files back, and resume the job.") from error
 
@@ -250,8 +252,8 @@ class EarlierOutput:
 
     def _propose(self, next_state: RetryState, error: BaseException | None = None) -> None:
         """Record the state in which the next attempt should run its set-up."""
-        passed = self._handover.passed_checkpoint
-        checkpoint = None if passed is None else _with_paths(asdict(passed), self.home_of)
+        given_checkpoint = self._handover.passed_checkpoint
+        checkpoint = None if given_checkpoint is None else _with_paths(asdict(given_checkpoint), self.home_of)
         folders = sorted(map(str, next_state.folders))
         self._ledger.append(
             FAILED,

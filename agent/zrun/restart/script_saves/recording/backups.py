@@ -41,7 +41,7 @@ class Backups:
             # Try a hard link, and then a copy. A link would not survive a write in place, so that always needs a copy.
             backup = kept_files.keep(path, targets, *kept_files.means_against(in_place=in_place))
         except OSError as error:
-            if not file.kind:  # it is a log, and no part of a save
+            if not file.kind:  # it is a log, which no resume needs, so it is lost without a warning
                 return None
             self._rank.report_risk(
                 NOT_PRESERVED,

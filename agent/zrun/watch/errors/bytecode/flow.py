@@ -181,7 +181,7 @@ class FlowAnalysis:
         """
         body = self._function.index_after_jump(index)
         next_clause = self._jump_target(body - 1)
-        if propagation is Propagation.LEAVES:
+        if propagation is Propagation.LEAVES:  # the error has not been replaced, so its type is known
             caught_types = evaluate(self._function.instructions, index - 1, self._names)
             if _is_class_or_tuple(caught_types):
                 return [body] if _matches(self._error, caught_types) else [next_clause]
@@ -204,6 +204,7 @@ class FlowAnalysis:
             return class_propagates(callee)
         if callee in (open, io.open):
             return True
+        # A function with `@contextmanager` gets the error thrown in at its `yield`.
         generator_function = decorated_generator(callee)
         return generator_function is not None and _generator_propagates(generator_function, self._error)
 

@@ -49,6 +49,7 @@ from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
 
 _MOST_NAMED: Final = 5
+"""How many variables a message lists."""
 
 
 @whole_job_command
@@ -74,6 +75,7 @@ def resume(
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
     if from_files:
+        # Only secrets are taken from the files, because the stored job has its other variables.
         for name in from_files.keys() & set(_secrets_in(target)):
             env.put(name, from_files[name])
 
@@ -95,9 +97,11 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
 
     If `target` is a launch below a job that zrun has submitted to Slurm, only that whole job can be submitted again.
     """
+    # Nothing is submitted for a job without a local run directory, or from inside an allocation.
     if target.folder is None or slurm_job.from_env() is not None:
         return target
     enclosing_run = slurm_queue.find_whole_job(target.folder)
+    # The target is itself the whole job, or else the user has submitted that job without zrun.
     if enclosing_run == target.folder or slurm_record.read_submission(enclosing_run) is None:
         return target
     if step is not None:
@@ -149,7 +153,7 @@ def _resume_embedded(
     check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
     check_resumable(target, folder, stored, rolls_back=bool(rollback))
 
-    # The run was last in a batch job, and this command is outside any allocation.
+    # This command is outside any allocation, the run was last in a batch job, and Slurm is installed here.
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow
 

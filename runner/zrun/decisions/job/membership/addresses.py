@@ -22,6 +22,7 @@ def choose_addresses(nodes: Sequence[Member], interface: str) -> dict[str, str]:
     remote_addresses = [node.address for node in nodes if node.address and not _is_loopback(node.address)]
     addresses = {}
     for node in nodes:
+        # If all nodes have joined over loopback, they share one host, and can keep that address.
         if remote_addresses and _is_loopback(node.address):
             addresses[node.name] = _find_shared_address(node.networks, remote_addresses) or node.address
         else:
@@ -47,6 +48,7 @@ def move_first_node(first: Member, addresses: dict[str, str]) -> dict[str, str]:
         if reaches_others and not interface.ip.is_loopback:
             shared_addresses.append(str(interface.ip))
 
+    # No better address is known, or the present one is already on the others' network.
     if not shared_addresses or addresses[first.name] in shared_addresses:
         return addresses
     return addresses | {first.name: shared_addresses[0]}
