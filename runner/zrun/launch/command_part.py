@@ -77,7 +77,7 @@ class CommandPart(RunObserver):
         self._node = node
         self._say = say
         self._variables = env.snapshot()
-        self._number = len(folder.note("launches"))
+        self._launch_position = len(folder.note("launches"))
         """How many launches the command has made before this one. The call also counts this one."""
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
@@ -89,7 +89,7 @@ class CommandPart(RunObserver):
         repeat_index = earlier_scripts.count(self._script)  # 0 for the first launch of this script
         name = self._numbered_name(repeat_index) if "name" in context.options else to_job_name(self._script)
 
-        self._family = self._find_family(name, spec)
+        self._same_name_runs = self._find_same_name_runs(name, spec)
         """The runs that have the launch's name, among which its own earlier runs are."""
         self._matcher = self._create_matcher(spec, invocation, name, repeat_index)
         """Compares this launch with earlier runs, in the same way as for a command that the user has typed."""
@@ -107,7 +107,7 @@ class CommandPart(RunObserver):
         """Return the name for a launch of this script that follows `repeat_index` others: train, train-2, and so on."""
         return to_job_name(f"{self._script}-{repeat_index + 1}" if repeat_index else self._script)
 
-    def _find_family(self, name: str, spec: JobSpec) -> list[RunFolder]:
+    def _find_same_name_runs(self, name: str, spec: JobSpec) -> list[RunFolder]:
         """Return the runs that this launch may have had.
 
         With `--name`, launches are numbered (train, train-2), and this one may have had any number last time. A launch
@@ -123,7 +123,7 @@ class CommandPart(RunObserver):
     def _create_matcher(self, spec: JobSpec, invocation: Invocation, name: str, repeat_index: int) -> LaunchCommand:
         context = self._context
         # `--name` identifies a run whatever its arguments. That is safe only if no other launch shares the name.
-        is_only_launch = repeat_index == 0 and all(read_spec(run)["name"] == name for run in self._family)
+        is_only_launch = repeat_index == 0 and all(read_spec(run)["name"] == name for run in self._same_name_runs)
         return LaunchCommand(
             Path(context.runs),
             msgspec.structs.replace(spec, name=name),
@@ -132,7 +132,7 @@ class CommandPart(RunObserver):
             fresh="fresh" in context.options,
             say=self._say,
             described=invocation,
-            names=frozenset({name, *(read_spec(run)["name"] for run in self._family)}),
+            names=frozenset({name, *(read_spec(run)["name"] for run in self._same_name_runs)}),
             # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
             used_run_ids=frozenset(Path(record).parent.name for record in self._command_folder.notes("records")),
             old_command=launch_command.old_digest(spec, context),
@@ -145,8 +145,8 @@ class CommandPart(RunObserver):
     def _search(self) -> RunSearch:
         return RunSearch(
             matcher=self._matcher,
-            same_name_runs=self._family,
-            launch_position=self._number,
+            same_name_runs=self._same_name_runs,
+            launch_position=self._launch_position,
             options=self._context.options,
             command_folder=self._command_folder,
             read_earlier=self._read_earlier,
@@ -169,8 +169,8 @@ class CommandPart(RunObserver):
         last_run = self._last_run
         if last_run and last_run.match and not last_run.match.has_twin:  # a twin is another run that fits equally well
             return last_run.folder
-        if self._matcher.named and self._family:  # `--name` identifies the run
-            return self._family[0]
+        if self._matcher.named and self._same_name_runs:  # `--name` identifies the run
+            return self._same_name_runs[0]
         return None
 
     def _assign_name_and_dir(self, spec: JobSpec, repeat_index: int) -> JobSpec:
@@ -184,13 +184,14 @@ class CommandPart(RunObserver):
             spec = msgspec.structs.replace(spec, name=read_spec(own_run)["name"])
 
         shared_dir = spec.checkpoint.dir.rstrip("/")
-        if not (spec.checkpoint.dir.startswith("/") or "://" in shared_dir):
+        is_absolute = spec.checkpoint.dir.startswith("/") or "://" in shared_dir
+        if not is_absolute:
             return spec
 
         directory = read_spec(own_run)["checkpoint"]["dir"] if own_run else ""
         # Unless the earlier run has a folder directly below the shared one, take the first free number.
         if directory.rpartition("/")[0] != shared_dir:
-            taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._family}
+            taken = {read_spec(folder)["checkpoint"]["dir"] for folder in self._same_name_runs}
             for number in count(repeat_index):
                 directory = f"{shared_dir}/{self._numbered_name(number)}"
                 # The note reserves the directory against the command's other launches.
@@ -245,7 +246,7 @@ class CommandPart(RunObserver):
     def is_passed_over(self) -> bool:
         """On a further node, whether the first has noted a pass that this node has not followed yet."""
         caller = self._matcher.invocation.caller
-        for earlier in filter(None, map(self._read_earlier, self._family)):
+        for earlier in filter(None, map(self._read_earlier, self._same_name_runs)):
             passes = earlier.count_passes()
             # The run counts how often it was passed over, and this node's record how many of those it has followed.
             # The earlier launch must also be of the same command, its `caller`.
@@ -283,7 +284,7 @@ class CommandPart(RunObserver):
         changes = launch_command.changed_variables(self._context, self._variables)
         caller = self._matcher.invocation.caller.with_hashed_texts(folder.job)
         # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
-        return LaunchRecord(self._number, caller, *launch_environment.to_store(changes, self.spec))
+        return LaunchRecord(self._launch_position, caller, *launch_environment.to_store(changes, self.spec))
 
     def _adopt_record(self, path: Path) -> None:
         """Make the record at `path` belong to the running command.

@@ -5,6 +5,7 @@ describes the job's fields: a `Block` has fixed keys, and a `MapOf`, such as `en
 """
 
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from zrun.spec.field_types.block import Block
 from zrun.spec.field_types.kinds import MapOf, describe_node, find_word
@@ -14,6 +15,9 @@ from zrun.spec.syntax.nodes import MappingNode, Node, Scalar
 from zrun.spec.syntax.parser import BadYaml, parse
 from zrun.spec.syntax.problem import Problems, Source, Span, Wrong, quoted
 
+_MAX_DEPTH: Final = 16
+"""The most keys in one path, which bounds the recursion of `with_value`."""
+
 
 def apply_overrides(root: MappingNode, overrides: Sequence[str], table: Block, problems: Problems) -> MappingNode:
     """Return a copy of the tree with the overrides applied. Later ones win."""
@@ -22,7 +26,7 @@ def apply_overrides(root: MappingNode, overrides: Sequence[str], table: Block, p
         source = Source(f"--set {text}", value, is_file=False)
         span = Span(source, 0, len(value))
         keys = _keys(path.strip(), table)
-        if not equals or not keys or not all(keys) or len(keys) > 16:
+        if not equals or not keys or not all(keys) or len(keys) > _MAX_DEPTH:
             problems.add(span, "invalid override", expected="a.b=c, for example --set restart.max_restarts=3")
             continue
 

@@ -170,11 +170,9 @@ class WorkerRecord:
         """When its script or its process ended with code 0, whichever came first. None if it runs or has failed."""
         if self.ended_at is not None and self.exit_code != 0:
             return None
-        return (
-            self.script_finished_unix
-            if self.ended_at is None
-            else min(self.ended_unix, self.script_finished_unix or self.ended_unix)
-        )
+        if self.ended_at is None:
+            return self.script_finished_unix
+        return min(self.ended_unix, self.script_finished_unix or self.ended_unix)
 
     def record_heartbeat(self, heartbeat: HeartbeatState) -> None:
         self.heartbeat = heartbeat

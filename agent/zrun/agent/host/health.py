@@ -83,7 +83,7 @@ MIN_FREE_MEMORY: Final = 256 << 20
 class HealthCheck:
     def __init__(self) -> None:
         self._checked_at = -EVERY_S
-        self._found = ""
+        self._problems = ""
 
     def check(self) -> str:
         """Describe the node's problems, or return an empty string. The result is cached for EVERY_S."""
@@ -93,5 +93,5 @@ class HealthCheck:
             full = [f"no space left on {disk}" for disk in full_disks([SHM, Path(tempfile.gettempdir())])]
             free = psutil.virtual_memory().available
             short = [f"only {free >> 20} MiB of memory are free"] if free < MIN_FREE_MEMORY else []
-            self._found = "; ".join(full + short)
-        return self._found
+            self._problems = "; ".join(full + short)
+        return self._problems

@@ -35,7 +35,7 @@ _FORECAST_EVERY_S: Final = 1.0
 
 class _Request(NamedTuple):
     ranks: Sequence[LiveRank]
-    zruns: ZrunMemory
+    held_by_zrun: ZrunMemory
     step: int
 
 
@@ -53,7 +53,7 @@ class GrowthMonitor:
         self._detector = GrowthDetector(node)
         self._ends_at = time.monotonic() + min(max_duration_s or math.inf, _allocation_left_s())
         """When the job's time is up. A leak matters only if it reaches its limit before then."""
-        self._forecast_at = 0.0
+        self._next_forecast_at = 0.0
         self._request: _Request | None = None
         self._results: deque[tuple[Sample, NodeUsage] | Exception] = deque()
         self._in_step: dict[int, bool] = {}
@@ -63,11 +63,11 @@ class GrowthMonitor:
         self._wake = threading.Event()
         self._closed = False
 
-    def poll(self, living: Sequence[WorkerRecord], zruns: ZrunMemory, total_steps: int) -> None:
-        self._update_request(living, zruns)
+    def poll(self, living: Sequence[WorkerRecord], held_by_zrun: ZrunMemory, total_steps: int) -> None:
+        self._update_request(living, held_by_zrun)
         now = time.monotonic()
-        if self._take_results() and now >= self._forecast_at:
-            self._forecast_at = now + _FORECAST_EVERY_S
+        if self._take_results() and now >= self._next_forecast_at:
+            self._next_forecast_at = now + _FORECAST_EVERY_S
             step = self._request.step if self._request is not None else 0
             for growth in self._detector.take_warnings(total_steps, self._ends_at - now):
                 self.findings.append(_to_finding(growth, step))
@@ -88,7 +88,7 @@ class GrowthMonitor:
         self._closed = True
         self._wake.set()
 
-    def _update_request(self, living: Sequence[WorkerRecord], zruns: ZrunMemory) -> None:
+    def _update_request(self, living: Sequence[WorkerRecord], held_by_zrun: ZrunMemory) -> None:
         """Tell the thread what to measure next, and start it on the first call."""
         ranks = []
         step = self._request.step if self._request is not None else 0
@@ -102,7 +102,7 @@ class GrowthMonitor:
                 self._in_step[worker.rank] = beat.phase in {Phase.FIRST_STEP, Phase.STEP}
 
         previous_request = self._request
-        self._request = _Request(ranks, zruns, step)
+        self._request = _Request(ranks, held_by_zrun, step)
         if previous_request is None:
             try:
                 threading.Thread(target=self._run, name="zrun-usage", daemon=True).start()

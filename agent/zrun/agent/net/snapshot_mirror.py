@@ -79,7 +79,7 @@ class Mirror:
 
     def __init__(self, allowed_bytes: Callable[[], int], warn: Callable[[str], None]) -> None:
         self.pace = MirrorPace()
-        self._limit = allowed_bytes
+        self._allowed_bytes = allowed_bytes
         self._warn = warn
         self._attempt = 0
         self._task: asyncio.Task[None] | None = None
@@ -112,7 +112,7 @@ class Mirror:
 
         try:
             result = await asyncio.to_thread(
-                sync_snapshots, source, f"/proc/{shim.pid}/fd", kept_ranks, self._limit, on_copy
+                sync_snapshots, source, f"/proc/{shim.pid}/fd", kept_ranks, self._allowed_bytes, on_copy
             )
             if result.needs_files:
                 shim.create_mirror_files(source.ranks)  # the files will exist by the next sync
@@ -155,13 +155,13 @@ class _CopyLimits:
     def __init__(self, size: int, allowed_bytes: Callable[[], int], address: str) -> None:
         self.copied_bytes = 0
         self._size = size
-        self._limit = allowed_bytes
+        self._allowed_bytes = allowed_bytes
         self._address = address
         self._began_at = time.monotonic()
 
     def check(self) -> None:
         needed = len(SNAPSHOT_SLOTS) * self._size
-        allowed = self._limit()
+        allowed = self._allowed_bytes()
         if needed > allowed:
             raise InsufficientMemoryError(f"they need {needed >> 20} MiB, and training can spare {allowed >> 20} MiB")
 

@@ -46,8 +46,7 @@ class Logs:
         self._tracker = tracker
         self._appended: set[str] = set()
         """The paths that were opened with mode "a". A script may close its log after each row."""
-        self._known: set[str] = set()
-        """The logs that have been entered in the ledger."""
+        self._paths_in_ledger: set[str] = set()
         tracker.listeners.append(self._on_event)
 
     def _on_event(self, event: FileEvent) -> None:
@@ -63,14 +62,13 @@ class Logs:
         """
         writers = open_files()
         logs = {*self._appended, *writers.values()}
-        if len(self._known) < _MAX_LOGS:
-            for path in logs - self._known:
-                self._known.add(path)
+        if len(self._paths_in_ledger) < _MAX_LOGS:
+            for path in logs - self._paths_in_ledger:
+                self._paths_in_ledger.add(path)
                 self._tracker.ledger.append(LOG, path=path)
 
-        measured = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied_paths, path))[
-            :_MAX_MEASURED
-        ]
+        emptied_first = sorted(logs, key=lambda path: (path not in self._tracker.appends.emptied_paths, path))
+        measured = emptied_first[:_MAX_MEASURED]
         for buffer, path in writers.items():
             if path in measured:
                 buffer.flush()

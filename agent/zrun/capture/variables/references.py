@@ -62,11 +62,10 @@ class NodeLinker:
     def note_class(self, kind: type) -> None:
         """Add a class and its bases to `classes`, if the script has defined them. An Enum has only constants."""
         for base in kind.__mro__:
-            if (
-                base not in self.classes
-                and self._history.own.includes_module(str(base.__module__))
-                and not issubclass(base, Enum)
-            ):
+            if base in self.classes:
+                continue
+            is_of_script = self._history.own.includes_module(str(base.__module__))
+            if is_of_script and not issubclass(base, Enum):
                 self.classes[base] = None
 
     def link_items(self, node: Node, view: View) -> list[tuple[Any, Any]]:

@@ -82,16 +82,16 @@ class DataLoaderFeeder(Feeder):
         """How many batches have been read or skipped, over all epochs."""
         self._quarantined: frozenset[str] = frozenset()
         """The ids of the batches that the job skips, because they have caused faults."""
-        self._inherited: list[str] = []
+        self._inherited_quarantine: list[str] = []
         """The batches that were quarantined by another job, from whose checkpoint this job has started."""
         self._pass: IndexedPass | StreamPass | None = None
-        self._expected: _NextBatch | None = None
+        self._expected_batch: _NextBatch | None = None
         """The batch that was next at the save. It is set in a resumed epoch, until the pass has come to it."""
         self._has_compared_ranks = False
 
         self._resizer = Resizer(context)
         """Moves the position if the global batch has changed since the save."""
-        self._limit: int | None = None
+        self._step_limit: int | None = None
         """The limit that the script has passed to `steps()`, if any."""
         self._planned_steps: int | None = None
         """The length of the whole training, if it is known."""
@@ -203,7 +203,7 @@ class DataLoaderFeeder(Feeder):
             "batch_index": self.batch_index,
             "dataloader": {"fingerprint": self._fingerprint, "layout": self._layout, "length": self.length},
             "job": env.get(env.JOB),
-            "inherited": self._inherited,
+            "inherited": self._inherited_quarantine,
             "skip": sorted(self._quarantined),
         }
 
@@ -215,7 +215,7 @@ class DataLoaderFeeder(Feeder):
 
     def note_plan(self, schedulers: Iterable[Any], limit: int | None, planned_steps: int | None) -> None:
         self._resizer.note_schedulers(schedulers)
-        self._limit = limit
+        self._step_limit = limit
         self._planned_steps = planned_steps
 
     def load_sampler_state(self, state: dict[str, Any]) -> None:
@@ -266,10 +266,10 @@ class DataLoaderFeeder(Feeder):
     def _load_quarantine(self, cursor: DataCursor) -> None:
         """Combine this job's quarantined batches with those of any other job whose checkpoint it has started from."""
         if cursor.get("job") == env.get(env.JOB):
-            self._inherited = cursor.get("inherited", [])
+            self._inherited_quarantine = cursor.get("inherited", [])
         else:
-            self._inherited = cursor.get("skip", [])  # all that the other job was skipping
-        self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited})
+            self._inherited_quarantine = cursor.get("skip", [])  # all that the other job was skipping
+        self._quarantined = frozenset({*self._context.settings.quarantined, *self._inherited_quarantine})
 
     def _has_same_ranks(self, saved_layout: list[int | None]) -> bool:
         world_size, replicas, *_ = saved_layout
@@ -277,7 +277,7 @@ class DataLoaderFeeder(Feeder):
 
     def _begin_resizer(self) -> None:
         """Have the Resizer compute the position, and by how many steps a new global batch moves the training's end."""
-        self.added_steps = self._resizer.plan(self._batching, self._limit).shift
+        self.added_steps = self._resizer.plan(self._batching, self._step_limit).shift
         self._resizer.begin([self._data.loader], self._planned_steps)
 
     def _restore_loader(self) -> None:
@@ -394,11 +394,11 @@ class DataLoaderFeeder(Feeder):
 
         if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
             # The resumed stream has another order than before, so the pass has not read up to the saved batch.
-            self._expected = None
+            self._expected_batch = None
             OTHER_ORDER.report(self._context)
-        elif self._expected is not None and self._expected.position <= self.batch_index:
+        elif self._expected_batch is not None and self._expected_batch.position <= self.batch_index:
             # The pass has reached the saved batch's position, and `_on_position` has not found that batch there.
-            self._expected = None
+            self._expected_batch = None
             self._describe_changed_data().report(self._context)
 
         # The pass has left out any quarantined batches before this one. Move the counters past them too.
@@ -473,7 +473,7 @@ class DataLoaderFeeder(Feeder):
         else:
             self._shuffle.record_origin()
             plan = self._plan_epoch(on_order=self._seeding.keep_shuffle_draws)
-        self._expected = _NextBatch(*saved["next"]) if saved.get("next") else None
+        self._expected_batch = _NextBatch(*saved["next"]) if saved.get("next") else None
         if self._data.can_skip_by_index:
             return IndexedPass(self._data.loader, plan)
 
@@ -485,7 +485,7 @@ class DataLoaderFeeder(Feeder):
         # a loop over epochs, where each batch left unread would add a step to the training.
         stream.resume(saved, self._shuffle.return_to_origin, may_give_up=not self._epochs_end_together)
         if self._streams.has_reported_risk:  # a second report, of a different batch, would add nothing
-            self._expected = None
+            self._expected_batch = None
         return stream
 
     def _plan_epoch(self, on_order: Callable[[bool], None]) -> EpochPlan:
@@ -504,10 +504,10 @@ class DataLoaderFeeder(Feeder):
         return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_position)
 
     def _on_position(self, position: int, content: Any) -> None:
-        """Note that the pass has come to a position, and clear `_expected` if the saved batch is there."""
+        """Note that the pass has come to a position, and clear `_expected_batch` if the saved batch is there."""
         if position < self.batch_index:
             # Skipping to the saved batch counts as progress, so that it is not taken for a hang.
             self._context.report_progress()
-        expected = self._expected
+        expected = self._expected_batch
         if expected is not None and expected.position == position and expected.digest == sampled_digest(content):
-            self._expected = None
+            self._expected_batch = None

@@ -102,7 +102,7 @@ def run_beside_agent(command: list[str], work: Callable[[], int]) -> int:
     code: int = Exit.INTERRUPTED
     with subprocess.Popen(command) as agent:
 
-        def watch() -> None:
+        def end_work_when_agent_exits() -> None:
             agent.wait()
             signal.raise_signal(signal.SIGTERM)
 
@@ -111,7 +111,7 @@ def run_beside_agent(command: list[str], work: Callable[[], int]) -> int:
             signal.signal(signal.SIGTERM, signal.default_int_handler)
             for number in (signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(number, lambda received, _: agent.send_signal(received))
-            threading.Thread(target=watch, daemon=True).start()
+            threading.Thread(target=end_work_when_agent_exits, daemon=True).start()
             code = work()
         except KeyboardInterrupt:
             pass

@@ -13,25 +13,29 @@ _PLAIN_EVERY_S: Final = 5.0
 _BAR_STAYS_S: Final = 10.0
 """How long the script's own progress bar takes the place of ours after its last update."""
 
+_ERASE_LINE: Final = "\r\x1b[K"
+_WRAP_OFF: Final = "\x1b[?7l"
+_WRAP_ON: Final = "\x1b[?7h"
+
 
 class Progress:
     """Updates in place on a terminal, and prints every 5 s otherwise. Call `clear()` before other output."""
 
     def __init__(self, stream: TextIO | None = None, *, now: float | None = None) -> None:
         self._stream = stream or sys.stderr
-        self._in_place = self._stream.isatty()
+        self._is_terminal = self._stream.isatty()
         self._shown = ""
         """The text that is on the terminal's last line now."""
         self._printed_at = time.monotonic() if now is None else now
-        self._printed = (-1, False)
+        self._last_step_and_stall = (-1, False)
         """The step of the last plain line, and whether the job stood still."""
         self._bar_until = 0.0
 
     def show_bar(self, text: str, now: float) -> bool:
         """Redraw a script's progress bar in place. Return False if the output is not a terminal."""
-        if not (self._in_place and sys.stdout.isatty()):
+        if not (self._is_terminal and sys.stdout.isatty()):
             return False
-        self._write(f"\r\x1b[K\x1b[?7l{text}\x1b[?7h")  # without wrapping, which `clear` could not undo
+        self._write(f"{_ERASE_LINE}{_WRAP_OFF}{text}{_WRAP_ON}")  # `clear` could not erase a wrapped line
         self._shown = text
         self._bar_until = now + _BAR_STAYS_S
         return True
@@ -49,22 +53,22 @@ class Progress:
             return
 
         text = format_progress(status)
-        if self._in_place:
+        if self._is_terminal:
             if text != self._shown:
-                self._write(f"\r\x1b[K{text}")
+                self._write(f"{_ERASE_LINE}{text}")
                 self._shown = text
             return
 
         # In a log file, print a line only for a new step, or when the job begins or ceases to stand still.
         step_and_stall = (step, (status["no_progress_s"] or 0.0) >= BUSY_PAUSE_S)
-        if now - self._printed_at >= _PLAIN_EVERY_S and step_and_stall != self._printed:
+        if now - self._printed_at >= _PLAIN_EVERY_S and step_and_stall != self._last_step_and_stall:
             self._write(text + "\n")
             self._printed_at = now
-            self._printed = step_and_stall
+            self._last_step_and_stall = step_and_stall
 
     def clear(self) -> None:
-        if self._in_place and self._shown:
-            self._write("\r\x1b[K")
+        if self._is_terminal and self._shown:
+            self._write(_ERASE_LINE)
             self._shown = ""
             self._bar_until = 0.0
 

@@ -18,22 +18,20 @@ def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
     """Return None for an incident that has not ended its attempt."""
     failed_attempt = job.find_attempt(incident.attempt)
     next_attempt = job.find_attempt(incident.attempt + 1)
-    if (
-        incident.suspicion
-        or failed_attempt is None
-        or failed_attempt.incident != incident.number
-        or failed_attempt.ended_at is None
-    ):
+    if incident.suspicion or failed_attempt is None:
         return None
+    # Something else has ended the attempt, or its teardown is still under way.
+    if failed_attempt.incident != incident.number or failed_attempt.ended_at is None:
+        return None
+
     if next_attempt is not None and incident.closed_at is not None and incident.closed_at < next_attempt.ordered_at:
         next_attempt = None  # the job ended, and was resumed later
     setup_s, restore_s, first_step_s = _start_parts(next_attempt)
+    waiting_s = None if next_attempt is None else incident.stood_s + next_attempt.ordered_at - failed_attempt.ended_at
     return {
         "detection_s": rounded(incident.detected_s),
         "teardown_s": rounded(failed_attempt.ended_at - incident.opened_at - incident.stood_s),
-        "waiting_s": None
-        if next_attempt is None
-        else rounded(incident.stood_s + next_attempt.ordered_at - failed_attempt.ended_at),
+        "waiting_s": rounded(waiting_s),
         "setup_s": rounded(setup_s),
         "restore_s": rounded(restore_s),
         "first_step_s": rounded(first_step_s),

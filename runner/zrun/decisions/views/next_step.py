@@ -87,6 +87,8 @@ def _failure_hint(job: Job) -> str | None:
 
 def fatal_incident(job: Job) -> int | None:
     """Return the number of the incident that has failed the job. A job that a resume risk has failed has none."""
-    if job.state is not JobState.FAILED or not job.incidents or (job.latest_attempt and job.latest_attempt.fatal_risk):
+    if job.state is not JobState.FAILED or not job.incidents:
+        return None
+    if job.latest_attempt and job.latest_attempt.fatal_risk:
         return None
     return job.incidents[-1].number
