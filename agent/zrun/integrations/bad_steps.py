@@ -26,7 +26,7 @@ from zrun.watch.steps.training import StepSource, training_of
 ONLY_STEP: Final = "it has only one step"
 """The reason why a training of one step cannot skip it.
 
-If the code is at fault, and not the batch, the next step fails too. Without one, the job would succeed untrained.
+Only a next step shows whether the batch or the code was at fault. Without one, the job would succeed untrained.
 """
 _Result = TypeVar("_Result")
 
@@ -54,10 +54,12 @@ class BadSteps:
         if rank.settings.observe or Layer.RESTART.is_disabled(rank.settings.disable_hooks):
             self.unskippable_reason = "zrun only watches the job"
         elif rank.world_size not in {1, world_size}:
+            # For example, each of the job's 8 ranks runs a training of its own.
             self.unskippable_reason = "the ranks do not train together"
         else:
             self.unskippable_reason = find_obstacle()
 
+        # A Session skips its quarantined batches itself, so the warning would be wrong there.
         if self._skipped and self.unskippable_reason is not None and rank.rank == 0 and not self._training.uses_session:
             rank.warn(f"no step of this training is skipped, because {self.unskippable_reason}")
 
@@ -103,6 +105,7 @@ class BadSteps:
     def _mark(self, error: Exception) -> None:
         """Add a description of the step's batches to the error's report, so that the coordinator can blame the data."""
         if isinstance(error, ZrunError):
+            # zrun has raised this error itself, so the batch is not to blame.
             return
         origin = report.record_origin(self._rank, error)
         origin["step_data"] = self._data.describe()

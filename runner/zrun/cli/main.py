@@ -121,6 +121,7 @@ def cli(ctx: click.Context) -> None:
     """  # noqa: D301 - click needs the backspace character
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
+    # These commands work on this machine itself, so zrun must support its operating system.
     elif ctx.invoked_subcommand in {"agent", "doctor", "drill"} and (problem := support.os_problem()):
         raise UsageError(problem)
 
@@ -129,7 +130,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code (see zrun.core.errors.Exit)."""
     if problem := support.command_line_problem():
         return _report_error(UsageError(problem))
-    # PYTHONPATH is meant for the training's Python. Start again without letting it shadow zrun's own packages.
+    # If zrun has an environment of its own, as under pipx, PYTHONPATH is meant for the training's Python and could
+    # shadow zrun's packages. So start again in an interpreter that ignores it. A caller that passes `arguments`, such
+    # as a test, keeps its process.
     if arguments is None and env.get("PYTHONPATH") and is_installed_apart() and not sys.flags.ignore_environment:
         os.execv(sys.executable, [*own_command("zrun.cli.main"), *sys.argv[1:]])  # noqa: S606 - this command again
     from zrun.launch.supervisor import pid1  # needs POSIX signals

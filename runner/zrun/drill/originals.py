@@ -7,7 +7,8 @@ call that would change a file, and calls `Originals.prepare_for_change`. That me
     the content   `_protect_content` keeps the bytes before the first write
 
 The *journal* (journal.py) is the list of these records. It *covers* a path if that path, or a folder around it, will
-already be put back as a whole.
+already be put back as a whole (`will_restore_whole`).
+A *place* is where the drill keeps an original meanwhile.
 
 For example, a run rotates the user's file `last.pt`:
 
@@ -60,7 +61,7 @@ class Originals:
     """Prepares for one run's changes, and notes them in a `journal` in the drill's `folder`. undo.py reverts them.
 
     A file that is deleted, renamed or replaced is kept as a hard link, so that the same file returns. A file that is
-    opened for writing stays where it is, and its content is copied first. Paths in `exempt` folders are not followed.
+    opened for writing stays where it is, and its content is copied first. Changes in `exempt` folders are not undone.
     """
 
     def __init__(self, folder: Path, exempt: Sequence[Path] = ()) -> None:
@@ -189,6 +190,7 @@ class Originals:
             return
 
         if (original_path := self._original_paths.get(_inode(status))) is None:
+            # The file is in `_linked_elsewhere`: this name has its copy, but its other hard links have none.
             self._detach_from_other_links(path)
             return
 

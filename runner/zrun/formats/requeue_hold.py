@@ -1,8 +1,11 @@
 """The file by which a node asks that its Slurm job not be requeued yet, because a snapshot is only in its memory.
 
-It matters when the coordinator is lost, and must reach login nodes too, so it is in the run directory. The agent
-touches it periodically, so it expires if the agent dies. The file is empty until someone who wants to requeue the job
-gives it a size, which tells the agent to end its ranks and write.
+A requeue ends the allocation, and would destroy that snapshot. This *hold* must work without the coordinator, and be
+visible on login nodes, so it is in the run directory:
+
+1. The agent creates the empty file with `renew`, and keeps touching it. So the hold expires if the agent dies.
+2. Whoever wants to requeue the job calls `announce_requeue`, which makes the file one byte long, and waits.
+3. The agent sees that size, ends its ranks, writes the snapshot to disk, and calls `release`.
 """
 
 import os
@@ -15,7 +18,7 @@ from zrun.core.run_dir import RunFolder
 
 RENEW_S: Final = 30.0
 VALID_S: Final = 150.0
-"""Several renewals, because busy storage delays them, and clocks differ."""
+"""How long a hold lasts. That is several times RENEW_S, because busy storage delays renewals, and clocks differ."""
 
 
 def renew(folder: RunFolder, node: str) -> bool:
@@ -34,7 +37,7 @@ def release(folder: RunFolder, node: str) -> None:
 
 
 def is_held(folder: RunFolder, node: str) -> bool:
-    """Whether a requeue must wait for this node. Raises OSError, which does not show that it need not."""
+    """Whether a requeue must wait for this node. Raises OSError if that is unknown."""
     try:
         with _path(folder, node).open("rb") as file:  # NFS refreshes a file's times when it is opened
             return time.time() < os.fstat(file.fileno()).st_mtime + VALID_S

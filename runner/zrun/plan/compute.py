@@ -10,7 +10,7 @@ from zrun.plan.activations import Shape
 
 @dataclass(frozen=True, slots=True)
 class Speed:
-    """A rank's peak FLOP/s (None if unknown) and the fraction of it that is achieved."""
+    """A rank's peak FLOP/s (None if unknown) and the fraction of it that is achieved (model FLOPs utilization)."""
 
     peak_flops: float | None = None
     mfu: float = 0.4
@@ -20,13 +20,13 @@ def step_flops(params: int, tokens: int, shape: Shape | None, checkpointing: str
     """Return the FLOPs of one step on one rank.
 
     With N parameters and sequences of T tokens, each token costs 6 N, plus 12 x layers x heads x width x T for
-    attention (PaLM, appendix B). Activation checkpointing adds a third.
+    attention (PaLM, appendix B). Activation checkpointing repeats the forward pass, which adds a third.
     """
     per_token = 6.0 * params
     if shape is not None:
         attention_layers = shape.layers - shape.deltanet_layers
         per_token += 12.0 * attention_layers * shape.heads * shape.width_per_head * shape.sequence
-        # A DeltaNet layer reads a state instead of T keys.
+        # A DeltaNet layer has linear attention: each head reads a state of width x width instead of T keys.
         per_token += 12.0 * shape.deltanet_layers * shape.heads * shape.width_per_head * shape.width_per_head
     return per_token * tokens * (4 / 3 if checkpointing == "full" else 1.0)
 
@@ -41,7 +41,7 @@ def overlapped_step_s(compute: float | None, wire: float | None) -> float | None
 
 
 def find_bottleneck(compute: float | None, wire: float | None, inter_s: float) -> str | None:
-    """Return the step's bottleneck (`compute`, `intra` or `inter`), or None if unknown.
+    """Return the step's bottleneck ("compute", "intra" within nodes or "inter" between them), or None if unknown.
 
     `wire` is the time of all communication, and `inter_s` the part of it that is bound by the links between nodes.
     """

@@ -1,11 +1,12 @@
-"""Splits a report into a stable part and a heartbeat part that changes every second.
+"""Splits a report into a stable part and a *beat*, the part that changes every second.
 
 Every frame carries both, so a lost frame is harmless. The coordinator compares the stable bytes with the node's
 previous frame and can almost always skip decoding them. Field order is part of the protocol.
 
 The agent calls `split_report`. The coordinator calls `decode_report` if the stable part has changed. Otherwise it keeps
-the Beat packed until it needs `rows_in` (the status of a job's ranks) or `apply_beat` (the whole report). A Beat is not a
-rank's heartbeat block. Its fields are copies of those in report.py, which explains them.
+the Beat packed until it needs `rows_in` (the status of a job's ranks) or `apply_beat` (the whole report).
+
+A Beat's fields are copies of those in report.py, which explains them.
 """
 
 from operator import attrgetter
@@ -82,7 +83,7 @@ _rows_decoder: Final = msgspec.msgpack.Decoder(_Rows)
 
 
 def split_report(report: NodeReport) -> tuple[bytes, bytes]:
-    """Encode a report as (stable part with the heartbeat fields cleared, heartbeat)."""
+    """Encode a report as (stable part with the beat's fields cleared, beat)."""
     replace = msgspec.structs.replace
     stable = replace(
         report,
@@ -110,7 +111,7 @@ def pack(beat: Beat) -> bytes:
 
 
 def unpack(beat: bytes) -> Beat:
-    """Decode a heartbeat. Raises msgspec errors for invalid bytes."""
+    """Decode a beat. Raises msgspec errors for invalid bytes."""
     return _beat_decoder.decode(beat)
 
 
@@ -121,7 +122,7 @@ def rows_in(beat: bytes, job: str) -> bytes | None:
 
 
 def apply_beat(stable: NodeReport, beat: Beat) -> NodeReport:
-    """Apply a heartbeat to any report with the same stable part. Jobs absent from that report are ignored."""
+    """Apply a beat to any report with the same stable part. Jobs absent from that report are ignored."""
     replace = msgspec.structs.replace
     jobs = dict(stable.jobs)
     for name, job_beat in beat.jobs.items():

@@ -38,7 +38,10 @@ class BatchRecords:
             self._storage.start(self._copy)
 
     def drain(self, *, remove: bool = False) -> None:
-        """Copy now, or after a stall. With `remove`, the ranks have ended and their segments are deleted."""
+        """Copy what is left. If the storage is stalled, return and let the copy happen once it answers.
+
+        Pass `remove` once the ranks have ended, to delete their node-local segments.
+        """
         if self._storage is None:
             self._copy(remove=remove)
         else:
@@ -47,7 +50,7 @@ class BatchRecords:
 
     def _copy(self, *, remove: bool = False) -> None:
         for segment in list_segments(self._source):
-            with suppress(OSError):  # the logs report a full disk
+            with suppress(OSError):  # no warning here, since the writer of the ranks' logs reports a full disk
                 self._copy_segment(*segment)
                 if remove:
                     segment_path(self._source, *segment).unlink()
@@ -62,6 +65,7 @@ class BatchRecords:
                 target.write(source.read())
             self._copied[rank, number] = source.tell()
 
+        # Keep only this rank's newest KEPT_SEGMENTS copies.
         for old_rank, old_number in list(self._copied):
             if old_rank == rank and old_number <= number - KEPT_SEGMENTS:
                 del self._copied[rank, old_number]

@@ -166,8 +166,9 @@ class MetricLog:
             should_store = bool(lines) and self._should_store(rank)
             for line in lines:
                 if (record := Record.parse(line)) is None:
+                    # A damaged line is neither stored nor charted.
                     continue
-                if redactor.active:
+                if redactor.active:  # the job has secrets, which a value might contain
                     record = replace(record, values=redactor.value(record.values))
                 if should_store:
                     self._waiting += record.to_line() if redactor.active else line
@@ -259,7 +260,8 @@ def _append(path: Path, lines: bytes) -> int:
     try:
         return append_lines(path, lines)
     except FileNotFoundError:
-        # This raises if the project around the runs is gone too: a deleted project stays deleted.
+        # The folder is missing. `path` is PROJECT/RUNS/JOB/metrics/NODE.jsonl, so this raises if the user has deleted
+        # the whole project, which must not be created again.
         path.parent.parent.parent.parent.stat()
         make_folder(path.parent)
         return append_lines(path, lines)

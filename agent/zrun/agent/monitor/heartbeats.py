@@ -149,7 +149,7 @@ class HeartbeatMonitor:
             reader.request_abort()
 
     def limit_memory(self, use: RankMemory, limit: int, *, wanted: bool) -> None:
-        """Tell every rank the node's limit for `use`, and whether to free that memory."""
+        """Tell every rank the node's limit for one `use` of memory. If that memory is `wanted` back, they free it."""
         for reader in self._readers.values():
             reader.limit_memory(use, limit, wanted=wanted)
 
@@ -159,7 +159,7 @@ class HeartbeatMonitor:
             reader.delay_snapshots(until)
 
     def write_order(self, ask: StopProposal, deadline: float, why: str) -> None:
-        """Write a request to every rank's control block. `deadline` is Unix time."""
+        """Ask every rank to stop or save at the proposed step. `deadline` is Unix time."""
         confirmed = ask.sequence if ask.confirmed else 0
         for reader in self._readers.values():
             reader.write_order(ask.kind, ask.sequence, ask.step, confirmed, deadline, why, signal=ask.signal)

@@ -46,7 +46,10 @@ class LeaseRenewer:
         self._guard.agent_seen(self._clock.elapsed_s, began=self._clock.elapsed_s - lease_age_s)
 
     def poll(self) -> float:
-        """Renew the lease if due. Return 0 while the ranks may run, or else the seconds of the limit that ran out."""
+        """Renew the lease if due, and return 0 while the ranks may run.
+
+        Once they must be killed, return the length of the limit that has run out, such as 60.0 for a lease of 60 s.
+        """
         self._clock.tick(time.monotonic())
         now = self._clock.elapsed_s
         while self._granted:
@@ -64,10 +67,11 @@ class LeaseRenewer:
 
 
 def request_renewal(endpoint: Endpoint, job: str, boot: str, timeout_s: float) -> bool:
-    """Return whether the coordinator has renewed the lease."""
+    """Return whether the coordinator has renewed the lease. `boot` is the id of this start of the agent."""
     url = urlsplit(endpoint["url"])
     query = urlencode({"node": endpoint["node"], "boot": boot, "job": job})
     try:
+        # The URL is that of the agent's WebSocket, so "wss" means that the coordinator uses TLS.
         connection = (
             HTTPSConnection(url.netloc, timeout=timeout_s, context=client_context())
             if url.scheme == "wss"

@@ -66,6 +66,7 @@ def weigh_own_checkpoint(tracker: Tracker, state: Mapping[str, Any] | None) -> S
 
     if state is None:
         return SourceChoice(objection="none was left", needs_restart=needs_restart)
+    # The script has nothing else to resume from.
     if checkpoint is None or not has_own_checkpoint(tracker):
         return SourceChoice(objection=None)
     if tracker.rank.settings.rollback_step is not None:
@@ -96,6 +97,7 @@ def weigh_differences(reasons: Mapping[Part, str], *, has_checkpoint: bool) -> F
     # `Part` lists causes before their effects: other samples lead to another loss, and so to other weights. The first
     # part that differs is thus the cause. But other samples or generators cannot explain other learning rates.
     cause = Part.RATES if Part.RATES in reasons else next(part for part in Part if part in reasons)
+    # An inexact resume is accepted only if the alternative is to start over, and the difference is a tolerated one.
     if has_checkpoint or cause not in _TOLERATED:
         raise RefusalError(reasons[cause])
     risk, hint = _TOLERATED[cause]

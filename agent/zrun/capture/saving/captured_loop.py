@@ -43,7 +43,7 @@ from zrun.watch.steps.training import training_of
 class CapturedLoop:
     """Holds the script's models from `begin` to `release`. A resume calls `attach` and `begin_after_resume` instead.
 
-    `nest` has the loop that takes the steps and those around it, and `state` takes the script's variables.
+    `nest` has the loop that takes the steps and those around it, and `state` saves the script's variables.
     Two savers work together: `self.saver`, the LoopSaver, decides when this loop is saved. `self._sequence.saver`
     writes the snapshots and checkpoints, and outlives the loop.
     """
@@ -103,6 +103,7 @@ class CapturedLoop:
         """Note a refusal if an optimizer that has stepped is not among the objects that the components save."""
         saved_ids = set(map(id, components.saved_objects_by_name().values()))
         stepping = optimizer_steps_of(self._rank).once_per_step_optimizers()
+        # An optimizer without `param_groups` of its own only forwards to another, and need not be saved.
         if any(id(optimizer) not in saved_ids and "param_groups" in vars(optimizer) for optimizer in stepping):
             # `_take_baseline`, below, raises this refusal on all ranks together.
             self.state.refusal = RefusalError("no variable leads to the optimizer")
@@ -119,6 +120,7 @@ class CapturedLoop:
         # Each rank finds a pair, (routes to models, routes to optimizers). `all_routes` has each different pair once.
         all_routes = [routes for routes, _ in ranks.gather_distinct(find_routes(self.nest.own, scopes))]
         models, optimizers = all_routes[0]
+        # A model that only some ranks have, such as an average on rank 0, is left to be treated like other variables.
         models = [route for route in models if all(route in other_models for other_models, _ in all_routes)]
         if not optimizers or any(other_optimizers != optimizers for _, other_optimizers in all_routes):
             raise RefusalError("the variables do not lead to the same optimizers on every rank")

@@ -34,15 +34,15 @@ class Loaded(NamedTuple):
 class LoopComponents(TrainState):
     """The TrainState of a loop. `variables` saves the graph, and is its only part besides models and optimizers.
 
-    A resume loads it, and then runs the *prologue* again, which is the code at the start of the epoch. `record_loaded_state` and
-    `undo_prologue` surround that code, so that it does not take effect twice.
+    A resume loads it, and then runs the *prologue* again, which is the code at the start of the epoch.
+    `record_loaded_state` and `undo_prologue` surround that code, so that it does not take effect twice.
     """
 
     def __init__(self, rank: RankContext, models: list[nn.Module], optimizers: list[Optimizer], variables: Any) -> None:
         in_models = {id(parameter) for model in models for parameter in model.parameters()}
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         trained = (parameter for group in groups for parameter in group["params"])
-        # Tensors that are trained outside any model get a module of their own, so that they are saved like weights.
+        # Tensors that are trained outside any model, such as a temperature, get a module, to be saved like weights.
         if loose := [parameter for parameter in trained if id(parameter) not in in_models]:
             holder = nn.Module()
             # They need not be Parameters, so they cannot be registered in the usual way.
@@ -79,12 +79,14 @@ class LoopComponents(TrainState):
         return {name: member for name, member in objects.items() if first_names[id(member)] == name}
 
     def _tensors(self, *, buffers: bool) -> dict[str, torch.Tensor]:
+        """Return the parameters, the tensors of the optimizers' states and optionally the buffers, by name."""
         tensors: dict[str, torch.Tensor] = {**self.parameters(), **(self._buffers() if buffers else {})}
         for name, optimizer in with_nested(self.optimizers).items():
             parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
             for number, parameter in enumerate(parameters):
                 entry = optimizer.state.get(parameter)
                 if not isinstance(entry, Mapping):
+                    # For example, the optimizer has not updated this parameter yet.
                     continue
                 for key, value in entry.items():
                     for position, tensor in enumerate(tensors_in(value)):

@@ -13,7 +13,8 @@ from zrun.watch.process.own_modules import file_of, is_user_module
 class OwnCode:
     """The script's code: the user's modules, the module that was started, and at most two installed packages.
 
-    Those are the `package` that has the step loop, and the package of a module that runs as `python -m`.
+    Those are the `package` that has the training loop, and the package that was started, such as `trainer` for
+    `python -m trainer.main`.
     """
 
     def __init__(self, package: str) -> None:
@@ -28,7 +29,7 @@ class OwnCode:
         return self._known[module]
 
     def modules(self) -> list[str]:
-        """Return the names of the imported modules, other than the script itself."""
+        """Return the names of the imported modules that belong to the script's code, other than `__main__`."""
         main = sys.modules["__main__"]
         plain = (
             name for name, module in list(sys.modules.items()) if type(module) is ModuleType and module is not main
@@ -46,7 +47,11 @@ class OwnCode:
         return frozenset(word for text in self.texts().values() for word in re.findall(r"\w+", text))
 
     def may_iterate_over(self, name: str) -> bool:
-        """Whether the order of a set with this name may matter. It does not if the script only fills and asks it."""
+        """Whether the script may depend on the order of the set with this name.
+
+        `for key in seen` does, while `seen.add(key)` and `key in seen` do not. A name such as `groups[0]` cannot be
+        looked up in the source, so the answer for it is True.
+        """
         files = [file for file, text in self.texts().items() if name in text]
         return not name.isidentifier() or any(syntax.source_of(file).may_iterate_over(name) for file in files)
 

@@ -60,6 +60,7 @@ def plan_files(saved: StateDicts, component: str, module: str, config_path: str 
 
 
 def _choose_module(component: str, inner_models: dict[str, dict[str, Any]]) -> str:
+    """Return the only inner model that is trained, such as a student beside its frozen teacher. Raises UsageError."""
     trained = [name for name, description in inner_models.items() if description["trained"]]
     if len(trained) == 1:
         return trained[0]
@@ -75,7 +76,7 @@ def _read_module(saved: StateDicts, component: str, module: str, warnings: list[
     whole = saved.model(component)
     prefix = f"{module}." if module else ""
     state = {key.removeprefix(prefix): value for key, value in whole.items() if key.startswith(prefix)}
-    # If frozen tensors are missing, a module without weights does not prove that the user has misspelled its name.
+    # A module without weights is probably misspelled, unless its weights may be among the missing frozen tensors.
     if not state and not saved.frozen_warnings:
         children = ", ".join(sorted({key.partition(".")[0] for key in whole}))
         raise UsageError(f"{component} has no weights below {module!r}", f"its parts are: {children}")

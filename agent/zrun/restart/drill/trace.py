@@ -82,6 +82,7 @@ class Trace:
         self._weights.add_optimizer(optimizer)
         self._state_guard.wrap(self._record_state)(optimizer, steps)
         rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
+        # A custom optimizer may have no "lr". The trace then has no rates for this update.
         if None not in rates and not is_capturing():
             self._rates.append(" ".join(repr(float(rate)) for rate in rates))
 
@@ -95,12 +96,13 @@ class Trace:
         self._metrics |= {name: repr(value) for name, value in metrics.items()}
 
     def record_losses(self, step: int, losses: Mapping[str, float]) -> None:
-        """Record the losses of any other script."""
+        """Record the losses of a script without a Session. A Session's losses are among its metrics."""
         if losses and not training_of(self._rank).uses_session:
             self._write({"losses_of": step, "losses": {name: repr(value) for name, value in losses.items()}})
 
     def record_step(self, step: int, batch: str | None, *, session: bool) -> None:
         """Write the line of a completed step. `session` says whether a Session runs the loop."""
+        # A drill of 20 steps that begins with step 101 ends after step 120.
         if not self._last_step and self._drill.steps:
             self._last_step = step + self._drill.steps - 1
 
@@ -108,6 +110,7 @@ class Trace:
         # `prints` has two characters for each tensor, by which a comparison names the tensor that differs.
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
 
+        # A restarted script may have loaded its checkpoint unseen. A Session cannot, because zrun restores it.
         counts_from_start_again = step == 1 and self._rank.attempt > 1 and not self._completed_step
         if counts_from_start_again and not session:
             self.step_offset = self._offset_after_unseen_resume(weights)

@@ -1,6 +1,7 @@
 """Reports the data files that a script appends to, since a restart would append the same rows again.
 
-Logs are not data, and are left out.
+For example, a script appends 500 rows to `predictions.jsonl`, crashes, and begins again at row 1. Repeated lines in a
+log do no harm, so logs are left out.
 """
 
 import os
@@ -28,7 +29,9 @@ _NOT_DATA: Final = re.compile(
     r"|^/(dev/(?!shm/)|proc/|sys/)"  # the system's files, apart from those in /dev/shm
 )
 _MAX_REPORTED: Final = 100
+"""Further files are not reported, so the user gets no warning of their repeated rows."""
 _MAX_REMEMBERED: Final = 10_000
+"""A file that is emptied after this many others is reported as if it had not been emptied."""
 _POLL_S: Final = 0.2
 
 
@@ -43,8 +46,9 @@ class Appends:
         self._rank = rank
         self._on_metrics = on_metrics
         self.seen_base_names: set[str] = set()
-        """The base names of the files that are accounted for, which OpenOutputs skips. It adds its own too."""
+        """The names, without folders, of the files that this class or OpenOutputs has seen. OpenOutputs skips them."""
         self.own_dirs = list_own_folders()
+        """zrun's own folders, whose files are not the script's data."""
         self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
         self.emptied_paths: set[str] = set()
@@ -118,6 +122,7 @@ class OpenOutputs:
         ):
             return
         self._appends.seen_base_names.add(path.name)
+        # Shared memory in /dev/shm, zrun's files and a deleted temporary file are no output of the script.
         if not str(path).startswith(("/dev/", *self._appends.own_dirs)) and path.exists():
             self._ledger.append("open", path=str(path))
 

@@ -10,7 +10,7 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import format_list
 
 WHOLE: Final = "."
-"""The name of a checkpoint that is a single file."""
+"""The name under which an inventory lists the checkpoint itself. For a single file, that is the only entry."""
 
 Inventory = dict[str, list[int]]
 """By relative name: a file's size and modification time in ns, only the size in an object store, or [] for a folder."""
@@ -44,7 +44,7 @@ def _list_objects(folder: StoragePath, prefix: str) -> Inventory:
 
 
 def describe_difference(before: Inventory, now: Inventory) -> str:
-    """Name the files that were added, changed and removed, or return "" if there are none."""
+    """Name the files that were added, changed and removed, as in "a.pt added; b.pt removed", or return "" if none."""
     added = now.keys() - before.keys()
     differences = {
         # A new folder is named without its contents.

@@ -9,8 +9,8 @@ Start hooks are the callbacks for the start of training and of an epoch.
 Some values are saved even if they never change, because a restart might compute them differently. Which ones depends on
 what has set them:
 
-    the set-up                        small tensors, such as a random projection
-    a hook at the start of training   all tensors, such as a copy of the initial weights
+    the set-up                        small tensors, since one such as a random projection may not be seeded
+    a hook at the start of training   all tensors, since a copy of the initial weights would get the restored ones
     a hook in the first epoch         all values, since a resume may begin in a later epoch
 """
 
@@ -88,6 +88,7 @@ class AttributeState:
         self._has_stepped = False
         self._restoration: Restoration | None = None
         self._torch_hooks = HookCheck(finder)
+        """Checks torch's hooks, such as a module's forward hooks. They are unrelated to start hooks."""
 
         # The first baseline is what the set-up has made.
         def is_saved_unchanged(path: str, tensors: list[torch.Tensor]) -> bool:
@@ -189,7 +190,10 @@ class AttributeState:
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:
-    """Shards count as small, because a checkpoint needs those of all ranks or of none."""
+    """Whether there are tensors, of at most _SMALL_BYTES together.
+
+    Shards always count as small. Their sizes may differ by rank, and a checkpoint needs those of all ranks or of none.
+    """
     return (
         any(map(is_sharded, tensors))
         or 0 < sum(tensor.nbytes for tensor in tensors if is_dense(tensor)) <= _SMALL_BYTES

@@ -1,6 +1,6 @@
 """The form in which a checkpoint holds an attribute's value, without pickle. See packing.py and unpacking.py.
 
-What is not plain data becomes a *stand-in*: a dict with one of the keys below, which are stored. For example:
+What is not plain data becomes a *stand-in*: a dict with one of the keys below. Checkpoints store those keys.
 
     {"zrun:object": ["trainer.meter", "__main__", "Meter", ["total", "count"]]}
 
@@ -21,7 +21,7 @@ from zrun.state.data.object_access import is_pure_python
 OBJECT: Final = "zrun:object"
 """[path, module, class, the names of its attributes]"""
 CLOCK: Final = "zrun:clock"
-"""[clock, seconds from the present, whether a reading of the new process takes precedence]"""
+"""For a value such as `time.time()`: [clock, seconds from the save, whether the restarted script's own value wins]"""
 DEFAULTDICT: Final = "zrun:defaultdict"
 """[the module and class of its factory or None, its items]"""
 SEQUENCES: Final = frozenset({list, tuple, deque})
@@ -47,7 +47,10 @@ def entries_of(saved: Any) -> dict[Any, Any] | None:
 
 
 def can_be_built(kind: type) -> bool:
-    """Whether an instance consists of nothing but its attributes."""
+    """Whether an instance consists of nothing but its attributes, and so can be built without its constructor.
+
+    A class with `__del__` probably owns something else, such as an open file.
+    """
     is_plain = is_pure_python(kind) or kind is SimpleNamespace
     return is_plain and not hasattr(kind, "__del__") and not issubclass(kind, nn.Module)
 

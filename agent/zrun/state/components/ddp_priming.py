@@ -1,7 +1,7 @@
 """Makes a new DDP build the buckets of an earlier one, without running the script's code.
 
 DDP builds its buckets in the order in which its first gradients arrive. *Priming* is a backward pass of zeros, in which
-they arrive in a given order.
+they arrive in a given order. A resume needs the same buckets, because they affect how the gradients' sums are rounded.
 """
 
 import contextlib
@@ -34,6 +34,7 @@ def prime_static(ddp: DistributedDataParallel, counts: Mapping[str, int], order:
 
     `counts` is how often each gradient arrived in the first backward pass. `order` is the arrival order in the second,
     or None if there has not been one.
+    A gradient can arrive more than once, as when a layer is used twice under reentrant activation checkpointing.
     """
     with _suspend_hooks(parameters(ddp).values()):
         ddp.reducer.prepare_for_backward([])

@@ -142,7 +142,7 @@ class Loader:
         self._sampler_progress.planned_indices = {}
         if self._sampler is not None:
             self._sampler_progress.state = SamplerState(self._sampler, self.dataset)
-        # Build the index now: that also creates the sampler's `materialized_order`, into which a restore may load.
+        # Build the BatchIndex now: that also creates the sampler's `materialized_order`, into which a restore may load.
         self._batch_index()
 
     def seek(self, ordinal_done: int, quarantined: Iterable[str] = (), ended: Iterable[Iterable[int]] = ()) -> None:
@@ -276,8 +276,8 @@ class Loader:
                 break
             skipped.append(batch_id)
 
-        # `split_global_batch` gives this rank's micro-batches, as (start, stop) ranges of the global batch. With 8 samples, 2 ranks
-        # and a micro-batch of 2, rank 1 gets (4, 6) and (6, 8).
+        # This rank's micro-batches are (start, stop) ranges of the global batch. With 8 samples, 2 ranks and a
+        # micro-batch of 2, rank 1 gets (4, 6) and (6, 8).
         rank_cut = split_global_batch(len(indices), *self._rank_and_world, self.micro_batch)
         # A sample's augmentation is normally seeded by its index. But a sampler may repeat an index within an epoch,
         # and each repeat needs another seed, so there the position in the epoch is used.
@@ -305,7 +305,7 @@ class Loader:
         return batch_id
 
     def _batch_index(self) -> BatchIndex:
-        """Return the index that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
+        """Return the table that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
         if self._cached_index is None:
             self._cached_index = self._build_index()
         return self._cached_index
@@ -353,7 +353,7 @@ class Loader:
         return self._current_index().name(ordinal)
 
     def _current_index(self) -> BatchIndex:
-        """Return the batch index, updated with a stream's known epoch lengths."""
+        """Return the BatchIndex, updated with a stream's known epoch lengths."""
         return BatchIndex(self.facts()) if self._kind == "stream" else self._batch_index()
 
     # Saving

@@ -22,7 +22,10 @@ Places = dict[str, tuple[Any, str]]
 
 
 class GeneratorRecord:
-    """The generators now, or as they were `saved`. Taking it is cheap, because only a save converts it."""
+    """The states of the global and own generators: the current ones, or those that a checkpoint has `saved`.
+
+    Creating a record is cheap, because the global states are converted to their stored form only on demand.
+    """
 
     def __init__(self, places: Places, saved: dict[str, Any] | None = None) -> None:
         self._saved = saved
@@ -41,19 +44,22 @@ class GeneratorRecord:
 
 
 def find_places(loader: Any) -> Places:
+    """Return the generators that are direct attributes of the loader, or of its samplers, dataset or collate_fn."""
     places: Places = {}
     seen = {id(loader)}
     owners = [("loader", loader)]
     # The list grows during the loop.
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
-            is_created_late = value is None and name == "generator"  # as by a collator
+            # A collator may begin with `self.generator = None`, and create the generator for its first batch.
+            is_created_late = value is None and name == "generator"
             if is_created_late or _generator_state(value) is not None:
                 places[f"{path}.{name}"] = owner, name
             elif name in _LINKS and id(value) not in seen:
                 seen.add(id(value))
                 owners.append((f"{path}.{name}", value))
             elif name == "loaders" and isinstance(value, list):
+                # The owner combines several loaders.
                 owners += [(f"{path}.{number}", member) for number, member in enumerate(value)]
     return places
 
@@ -68,6 +74,8 @@ def find_nested_places(loaders: list[Any], known: Places) -> Places:
         holders |= {f"{number}.dataset": loader.dataset, f"{number}.collate_fn": loader.collate_fn}
     held = worker_generators.find_held(holders)
     if len(held) > worker_generators.MAX_GENERATORS:
+        # Reading so many with each batch would slow the loader. None is recorded here, so after a resume their
+        # random numbers may differ.
         return {}
 
     seen = {id(vars(owner)[name]) for owner, name in known.values()}
@@ -99,6 +107,7 @@ def set_own_states(places: Places, states: dict[str, Any]) -> None:
     for path in states.keys() & places.keys():
         owner, name = places[path]
         state = states[path]
+        # The restarted script has not created this generator yet. A state that is a tensor belongs to one of torch's.
         if vars(owner)[name] is None and isinstance(state, torch.Tensor):
             setattr(owner, name, torch.Generator())
         generators.set_state(vars(owner)[name], state)

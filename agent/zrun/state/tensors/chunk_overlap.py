@@ -38,14 +38,15 @@ def part_of_shard(shard: Shard, overlap: Bounds) -> torch.Tensor:
 
 
 def copy_overlap(chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: Bounds, data: torch.Tensor) -> None:
-    """Copy the part of a chunk's bytes that belongs to the shard."""
+    """Copy the `overlap` into the shard from `data`, which has the bytes of the whole chunk."""
     staged = data.view(dtype).view(chunk.shape)
     target = shard.local.detach()
     for axis, (begin, end) in enumerate(overlap):
         staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
         target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
     for axis, stride in enumerate(target.stride()):
-        if stride == 0 and target.shape[axis] > 1:  # expanded: all elements on this axis share memory
+        # After `expand`, all elements on an axis share their memory. `copy_` refuses that, so copy only the first.
+        if stride == 0 and target.shape[axis] > 1:
             staged = staged.narrow(axis, 0, 1)
             target = target.narrow(axis, 0, 1)
     with torch.no_grad():

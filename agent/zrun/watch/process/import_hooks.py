@@ -31,6 +31,8 @@ class _Finder:
             spec = self._delegate(name, path, target)
         finally:
             self._searching.discard(name)
+        # A namespace package has no loader to wrap, and a loader without a `__dict__` cannot take the wrapper. The
+        # functions that wait for such a module are never called.
         if spec is not None and hasattr(spec.loader, "exec_module") and hasattr(spec.loader, "__dict__"):
             self._wrap_loader(spec.loader, name)
         return spec
@@ -53,6 +55,7 @@ class _Finder:
             if not is_awaited:
                 return
 
+            # Remove this wrapper, unless another has been put around it since and would be removed with it.
             if vars(loader).get("exec_module") is exec_module:
                 if earlier_override is None:
                     del loader.exec_module
@@ -73,6 +76,7 @@ def when_imported(name: str, function: Callable[[ModuleType], object]) -> None:
     Functions for one module run in the order of these calls. An exception would surface in the script's `import`
     statement, so pass a function that is wrapped by a `Guard`.
     """
+    # A module is in sys.modules from the start of its import. If functions still wait for it, this one joins them.
     if name not in _FINDER.waiting and (module := sys.modules.get(name)) is not None:
         function(module)
         return

@@ -2,6 +2,8 @@
 
 Such a script shows no progress of its own, so its hang detection is suspended while those children run. They are its
 *trainers*. Trainers that join a process group become ranks (worker/spawned), and any others cause a warning.
+
+A *worker* is a child from multiprocessing. One from mp.spawn is a trainer, while one that tokenizes data is not.
 """
 
 import sys
@@ -59,10 +61,11 @@ def has_group_or_session(rank: RankContext) -> bool:
 
 
 def trains_itself(rank: RankContext) -> bool:
-    """Whether this process trains. Without a heartbeat it is unmonitored, and True leaves its children alone."""
+    """Whether this process trains, as opposed to its children."""
+    # Without a heartbeat block there is no hang detection to suspend, so the children need no search.
     if rank.heartbeat is None or has_group_or_session(rank):
         return True
-    if not rank.heartbeat.completed_step():  # it has taken no step
+    if not rank.heartbeat.completed_step():
         return False
     # A script that has taken steps, and now waits in mp.spawn, had only tried out its model.
     has_handed_over = bool(workers) and awaits_torch_spawn()

@@ -35,7 +35,7 @@ class ProtectionReporter:
         self.has_loaded: Callable[[], bool | None] = lambda: None
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         self.has_early_passes = False
-        """The script has made a backward pass before its first step, if it ever takes one."""
+        """The script has made a backward pass before zrun counted any step, as when it has no torch optimizer."""
         self.has_split_stream = False
         """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
@@ -44,8 +44,9 @@ class ProtectionReporter:
         self._reported: tuple[object, ...] = ()
 
     def note_reread(self, seconds: float) -> None:
-        """Note for how long a resume would read data again. Each report is journaled, so small changes wait."""
+        """Note for how long a resume would read data again. Only a change of over 25 % is reported."""
         rounded = round(seconds) if seconds >= _NOTABLE_REREAD_S else 0
+        # The coordinator journals each report, so a slowly growing time must not cause one in every step.
         if abs(rounded - self.reread_s) > self.reread_s / 4:
             self.reread_s = rounded
             self.is_due = True

@@ -45,7 +45,7 @@ class Host:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._command = read_description()
-        """The agent's description of the command. None if this job's size leaves no room for a launcher."""
+        """The agent's description of the command. None if the job cannot host a launcher, because of its size."""
         self._rank_variables = env.select(env.FROM_LAUNCHER)
         """RANK, WORLD_SIZE and the like as zrun has set them, before they are hidden from the script."""
         self._launches: LaunchWatch | None = None
@@ -93,7 +93,7 @@ class Host:
         rank.passes_status = command.is_typed
         env.put(env.COMMAND_DIR, str(folder.path))
 
-        # Only a command that runs once per node has these. They are the user's own values of RANK and the like.
+        # A command that runs once per node must see the user's own values of RANK and the like, not zrun's.
         if command.user_variables is not None:
             hide_rank_variables(rank, self._rank_variables, command.user_variables, nodes)
         if command.is_program:

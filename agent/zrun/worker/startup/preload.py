@@ -170,6 +170,7 @@ def _ends_preloading(recorded: Import, current: Import, left_out: Collection[str
     """Whether neither this import nor any later one can be repeated."""
     if current.process != recorded.process:  # the script had changed sys.path, its directory or the like
         return True
+    # This part of torch cannot be preloaded, and any later library might import it in turn.
     if recorded.package == "torch" and recorded.module in left_out:
         return True
     return not same_rank and current.variables != recorded.variables  # the values may depend on the rank
@@ -185,7 +186,7 @@ def _is_repeatable(recorded: Import, current: Import, left_out: Collection[str],
     user_modules = recorded.own  # those that the script had loaded by then
     if any(name in sys.modules for name in user_modules):  # the standby has another module of that name
         return False
-    # Any other library may read the rank, or be patched by one of the user's modules.
+    # torch and NumPy are always safe. Another library may read the rank, or be patched by one of the user's modules.
     return recorded.package in _SELF_CONTAINED or (same_rank and not user_modules)
 
 

@@ -27,18 +27,19 @@ class Display:
     """Prints zrun's messages and the ranks' output, which reaches the terminal in one of two ways.
 
     Either this class reads `rank_lines` from the ranks' logs, and prints each with its rank as a prefix. Or a separate
-    console process, `output_passthrough`, copies the ranks' stdout and stderr to the terminal, once it is `attached` to them.
-    zrun's messages then go through that process too, so that they keep their place among the ranks' lines.
+    process, `output_passthrough`, attaches to the ranks' stdout and stderr and copies them to the terminal. zrun's
+    messages then go through that process too, so that they keep their place among the ranks' lines.
     """
 
     rank_lines: RankLines | None = None
     output_passthrough: Passthrough | None = None
     data_on_stdout: bool = False
-    """The command prints data of its own, so the ranks' lines go to stderr."""
+    """The command prints data of its own, as with --json, so the ranks' lines go to stderr."""
     progress: Progress = field(default_factory=Progress)
     shown_notices: set[str] = field(default_factory=set)
 
     def say(self, text: str, style: str | None = None) -> None:
+        """Show the text as it is, without a prefix."""
         self.progress.clear()
         if self.output_passthrough is None:
             console.say(text, style)

@@ -26,12 +26,16 @@ _LAST_LINES: Final = 5
 
 
 def headline(incident: IncidentSummary) -> str:
-    """`crash of rank 1 on node a: ValueError: bad sample`."""
+    """Return a line such as `crash of rank 1 on node a: ValueError: bad sample`.
+
+    `incident["headline"]` is the coordinator's own summary, which is used where this form does not fit.
+    """
     if incident["paths"]:
         return one_line(incident["headline"])  # no rank has crashed, and none is known to be the wrong one
     if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
         return one_line(incident["description"])  # "disk of rank 1" would make no sense
     if incident["class"] == FaultClass.NODE and not incident["node"] and incident["headline"]:
+        # There is no single node to name.
         return one_line(incident["headline"])
 
     fault = name_fault(incident["class"]) or "incident"
@@ -145,18 +149,20 @@ def _format_step(incident: IncidentSummary, description: str) -> list[str]:
     elif incident["step"] and not re.search(rf"\bstep {incident['step']}\b", description):
         lines.append(row("at", f"step {incident['step']}"))
 
-    # A leak ends the job on whichever batch comes next.
+    # Name the failed rank's samples, except after a leak, which ends the job on whichever batch comes next.
     if incident["samples"] and incident["rank"] is not None and incident["growth"] is None:
         lines.append(row("data", f"rank {incident['rank']} had {incident['samples']}"))
     return lines
 
 
 def _format_aftermath(incident: IncidentSummary) -> list[str]:
+    """Name the ranks that failed as a result, and quote the last output."""
     lines = []
     if incident["followed"]:
         lines.append(row("others", f"{format_ranks(incident['followed'])} ended as a result"))
-    has_traceback = incident["exception"] and incident["frames"]  # the last lines repeat it
-    if not has_traceback and incident["class"] != FaultClass.OOM:  # the kernel's kill leaves no words
+    # Show the rank's last output, unless it would repeat the traceback, or memory ran out: an OOM kill prints nothing.
+    has_traceback = incident["exception"] and incident["frames"]
+    if not has_traceback and incident["class"] != FaultClass.OOM:
         printed = [line for line in incident["last_lines"] if not line.startswith("zrun: ")]
         lines += rows("last line", printed[-_LAST_LINES:])
     return lines

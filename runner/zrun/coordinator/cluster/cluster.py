@@ -38,8 +38,9 @@ from zrun.wire.report import Examined, NodeReport
 class Cluster(ClusterState):
     """The entry point for everything that changes jobs or nodes. Code that only reads takes a `ClusterState`.
 
-    That base class has the data: the `node_table` of the nodes' latest reports, the `order_book` of their orders, the `jobs`, of
-    which the unfinished ones are `unfinished_jobs`, and `silence_clock`, a clock that leaves out this process's own stalls.
+    That base class has the data: the `jobs`, the nodes' latest reports in `node_table`, and their orders in
+    `order_book`. `clock` gives the time of the jobs' events. `silence_clock` measures how long a node has been silent,
+    and leaves out this process's own stalls, during which it could hear nobody.
 
     With `counted`, several jobs share the nodes by their resource requests. Otherwise a single job takes them all.
     """
@@ -98,7 +99,7 @@ class Cluster(ClusterState):
         self._answer(node_entry, is_first=is_first)
 
     def _check_health(self, node_entry: NodeEntry, at: float) -> None:
-        """Update `health_problem`, the node's health problem. `at` is the time on the node's clock, which may be skewed."""
+        """Update the node's health problem. `at` is the time on the node's clock, which may be skewed."""
         problem = eligibility.check_health(node_entry, at, self.wall_clock(), self.silence_clock.now)
         if problem != node_entry.health_problem:
             node_entry.health_problem = problem
@@ -119,7 +120,7 @@ class Cluster(ClusterState):
         self._end_orphans(node_entry)
 
     def _release_again(self, name: str, node_entry: NodeEntry) -> None:
-        """Repeat the release order for a job that finished before this process started but is still on the node."""
+        """Tell the node again to forget a finished job. An earlier coordinator's order may never have arrived."""
         if name not in self.jobs:
             return
         member = self.jobs[name].state.nodes.get(node_entry.node)
@@ -129,6 +130,7 @@ class Cluster(ClusterState):
     def _end_orphans(self, node_entry: NodeEntry) -> None:
         """Stop the jobs that the node runs although this coordinator does not know them."""
         for job, order in orphans.stop_orders(node_entry, self.jobs):
+            # A faulty agent could report any number of jobs. Those beyond the limit get no order for now.
             if len(self.order_book.nodes[node_entry.node].jobs) >= orphans.MAX_ORDERS_PER_NODE:
                 return
             if self.order_book.set_order(node_entry.node, node_entry.boot, job, order):
@@ -157,9 +159,11 @@ class Cluster(ClusterState):
         now = self.clock.now()
         node_entry = self.node_table.take_beat(link.node, beat.serial, packed, self.silence_clock.now, now)
         if node_entry is None:
+            # The beat is stale, or no full report has come before it.
             return
         link.report_count += 1
 
+        # Of the node's health, a beat can change only the skew of its clock.
         if not eligibility.is_clock_synced(node_entry, beat.at, self.wall_clock()):
             self._check_health(node_entry, beat.at)
         for name in beat.jobs:
@@ -176,7 +180,7 @@ class Cluster(ClusterState):
     def emit_node_events(self, node_entry: NodeEntry) -> None:
         """Emit the events that the node's latest report implies, for every job associated with the node."""
         reported = node_entry.report.jobs if node_entry.report is not None else {}
-        # `jobs_by_node` has the jobs to which each node is allocated. Its inverse, `job.allocated_nodes`, has the nodes of a job.
+        # A node may be allocated to a job that it does not report yet, or still report one that has lost it.
         for name in sorted(self.jobs_by_node.get(node_entry.node, set()) | reported.keys()):
             if name in self.jobs:
                 self.emit_job_events(self.jobs[name], node_entry)
@@ -258,13 +262,13 @@ class Cluster(ClusterState):
         heard = job.event_summary.heard.get(node)
         if heard is not None:
             node_entry = self.node_table.nodes.get(node)
-            # `why_node_unavailable` says why no job at all may start on the node, and is empty if jobs may.
             why = self.why_node_unavailable(node_entry) if node_entry is not None else ""
             self.emit(job.id, gone_event(node_entry, node, heard.boot, why or "another job needs it"))
 
     def revoke_all_nodes(self, job: JobRecord) -> None:
         """Revoke a finished job's nodes before it resumes; another job may now own them."""
         for node, member in job.state.nodes.items():
+            # The job has heard from an agent on this node, and still counts on it.
             if member.boot and not member.gone:
                 self.emit(job.id, NodeGone(node, member.boot, "not yet reallocated to this job"))
         job.allocated_nodes.clear()

@@ -6,7 +6,7 @@ nothing. A follower replaces the row when its heartbeat has stopped.
 A directly connected leader also holds an advisory lock, whose release shows its death at once. Behind a connection
 pooler, sessions are shared and outlive their clients, so no session state is used there.
 
-The lock only speeds up a failover; the row alone decides who leads, so no consensus service is needed. A leader that
+The advisory lock only speeds up a failover. The row alone decides who leads, without a consensus service. A leader that
 freezes has its connection terminated by the follower. Its next commit then fails, and it becomes the follower.
 
 Three methods carry the election. A follower polls `try_to_lead`. Once it leads, each write goes through `_writing`,
@@ -96,11 +96,10 @@ class _TextConnection:
 class PostgresStore(Store):
     """The store of one candidate for leadership. It is usable once `try_to_lead()` has returned True.
 
-    `_own` is the row that it publishes as the leader. `_seen` is the row that it has last read as a follower, and
-    `_seen_since` is when that row changed. A failed write drops the connection, and the next one connects again.
+    A failed write drops the connection, and the next one connects again.
 
-    The base class has the journal's SQL, and runs it inside the overrides `_reading` and `_writing`. The journal calls
-    `do_periodic_work` each second in which it has nothing to commit, and repeats a write that raises one of `retryable_errors`.
+    The base class has the journal's SQL, and runs it inside the overrides `_reading` and `_writing`. The journal
+    repeats a write that raises one of `retryable_errors`.
     """
 
     shared = True
@@ -119,8 +118,10 @@ class PostgresStore(Store):
 
         self._connection: sa.Connection | None = None
         self._own = Leader(secrets.token_hex(8))
+        """What this store publishes once it leads."""
         self._address_and_proof = ("", "")
         self._seen = Leader()
+        """What it has last read as a follower."""
         self._seen_since = 0.0
 
     def try_to_lead(self) -> bool:
@@ -128,10 +129,10 @@ class PostgresStore(Store):
 
         What it takes depends on the row:
 
-            it names nobody, or us              the lock
-            a directly connected leader         the lock, which the server releases when that leader dies
-            a leader behind a pooler            waiting for its heartbeat to stop, since it holds no lock
-            a leader whose heartbeat stopped    the lock, after ending the connection that may still hold it
+            it names nobody, or us              the advisory lock
+            a directly connected leader         the advisory lock, which the server releases when that leader dies
+            a leader behind a pooler            waiting for its heartbeat to stop, since it holds no advisory lock
+            a leader whose heartbeat stopped    the advisory lock, after ending the connection that may still hold it
         """
         with contextlib.ExitStack() as cleanup:
             connection, pid = self._connect(cleanup)
@@ -140,6 +141,7 @@ class PostgresStore(Store):
             if expired:
                 connection.execute(_TERMINATE_HOLDER, {"pid": leader.pid})
             elif not leader.pid and leader.who not in {"", self._own.who}:
+                # Another coordinator leads from behind a pooler, and its heartbeat has not timed out.
                 return False
             if not _try_lock(connection, pid):
                 return False
@@ -175,6 +177,7 @@ class PostgresStore(Store):
         connection.rollback()
 
     def do_periodic_work(self) -> None:
+        """Advance the heartbeat. The journal calls this each second in which it has nothing to commit."""
         self.commit(())
 
     def unreadable_error(self, what: str) -> JournalError:
@@ -209,6 +212,7 @@ class PostgresStore(Store):
             _configure(connection, _SESSION_SETTINGS, local=False)
             return connection, pid
 
+        # The URL may choose the journal's schema with `options=-csearch_path=NAME`, which a pooler may drop.
         requested_path = re.search(r"search_path=(\S+)", driver.info.options)
         if requested_path and requested_path[1] != search_path.replace(" ", ""):
             raise JournalError(
@@ -238,7 +242,8 @@ class PostgresStore(Store):
     def _require_lead(self, leader: Leader) -> None:
         if leader.who != self._own.who:
             raise LeadLostError(f"the coordinator at {leader.address or 'an unknown address'} is now the leader")
-        if leader.beat < self._own.beat:  # appending would leave a hole in the journal
+        # The database has gone back in time, as after a failover to a lagging replica. Appending would leave a hole.
+        if leader.beat < self._own.beat:
             raise LeadLostError("the database has lost recent commits, so the journal must be replayed")
 
     def _leader_connection(self) -> sa.Connection:

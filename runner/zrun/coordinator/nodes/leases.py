@@ -7,8 +7,7 @@ leases are extended.
 A node is *absent* if it is disconnected, or has not reported for half a lease. It is *proved down* if its agent is
 known to be dead and the witness's collectives have stopped since.
 
-All times are on the clock `cluster.silence_clock`, which leaves out the coordinator's own stalls. A node's `reported_at` is the
-time of its latest report.
+All times are on `cluster.silence_clock`, which leaves out the coordinator's own stalls.
 """
 
 import math
@@ -41,6 +40,7 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
             absence = _absence(job, name, table.get(name), now)
             if absence is not None:
                 absent.append(absence)
+    # This is the usual case: all nodes report, and there is no earlier extension to withdraw.
     if not absent and not attempt.extended:
         return []
 
@@ -72,7 +72,7 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
 
     # A death counts only if it is that of the agent that the job knows, and not of another start (`boot`) on that node.
     died = node_entry.found_dead_at if node_entry.boot == member.boot else None
-    # While an agent is stalled, its shim may have `lease_renewed_at` the lease.
+    # While an agent is stalled, its shim renews the lease, which counts as contact too.
     return Absence(
         node, since=max(node_entry.reported_at, node_entry.lease_renewed_at), found_dead_at=died, is_declared_lost=lost
     )

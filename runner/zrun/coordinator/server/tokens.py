@@ -25,7 +25,7 @@ _WORKER_COMMANDS: Final = frozenset({"save", "preempt", "stacks"})
 _WORKLOAD_REQUESTS: Final = re.compile(
     r"GET /api/nodes|POST /api/nodes/[^/]+/clear|POST /api/jobs|\w+ /api/jobs/[^/].*"
 )
-"""api/workload_access.py then checks whose job or node they name."""
+"""The requests that the workload scope may make. api/workload_access.py then checks whose job or node they name."""
 
 
 class Keys:
@@ -48,6 +48,7 @@ class Keys:
         return sign(self._token, "node", body)
 
     def is_signed(self, token: str) -> bool:
+        """Whether this is a node's credential, BODY.SIGNATURE, from `sign_node_credential`."""
         return is_same(token, self.sign_node_credential(token.rpartition(".")[0]))
 
     def of_session(self, token: str, now: float) -> Grant | None:
@@ -74,6 +75,7 @@ def is_allowed(grant: Grant, kind: str, method: str, path: str) -> bool:
     if grant.scope is Scope.WORKLOAD:
         is_workload_route = kind == "http" and _WORKLOAD_REQUESTS.fullmatch(f"{method} {path}") is not None
         return is_workload_route or is_agent_request(kind, method, path)
+    # Of the remaining scopes, only an agent may open a WebSocket, and it may make no request but an agent's.
     if kind == "websocket" or grant.scope is Scope.AGENT:
         return grant.scope is Scope.AGENT and is_agent_request(kind, method, path)
 
@@ -81,7 +83,7 @@ def is_allowed(grant: Grant, kind: str, method: str, path: str) -> bool:
     if grant.scope is Scope.VIEWER:
         return reads or (method, path) == ("POST", "/logout")
 
-    # The remaining scope is confined to one job, which it may read and send a few commands.
+    # The worker scope is confined to one job, which it may read and send a few commands.
     if not grant.job:
         return False
     job_path = f"/api/jobs/{grant.job}"

@@ -25,8 +25,8 @@ _NO_EPOCH: Final = 0xFFFFFFFF
 class BatchId:
     """A batch id as the three 32-bit numbers that the heartbeat block stores.
 
-    `epoch` counts from 0, and `ordinal` from 1. An id by content has no epoch, and its ordinal holds 16 more bits of
-    the digest.
+    `epoch` counts from 0, and `ordinal` from 1. An id by content has a digest of 48 bits, whose first 16 are kept in
+    `ordinal`: `b-04d17f3a9c21` is `BatchId(_NO_EPOCH, 0x04D1 + 1, 0x7F3A9C21)`.
     """
 
     epoch: int

@@ -12,7 +12,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.host import procfs
 
 PORTS: Final = range(20000, 32000)
-"""Below the ephemeral range, where an outgoing connection could take a probed port before it is bound."""
+"""These lie below the ports that Linux gives to outgoing connections, so none is taken that way after its probe."""
 
 # The columns of /proc/net/tcp, and the state of a listening socket.
 _ADDRESS: Final = 1
@@ -23,7 +23,7 @@ _LISTEN: Final = "0A"
 
 
 def free_port(besides: int = 0) -> int:
-    """Return a port that is free now. Raises LaunchError."""
+    """Return a port that is free now, other than `besides`. Raises LaunchError."""
     for port in random.sample(PORTS, 64):
         if port != besides and is_free(port):
             return port
@@ -60,6 +60,7 @@ def describe_holder(port: int) -> str:
     if not rows:
         return ""
 
+    # A server's accepted connections have the same local port. Prefer its listening socket.
     row = max(rows, key=lambda row: row[_STATE] == _LISTEN)
     user = row[_UID]
     with suppress(KeyError):

@@ -35,7 +35,7 @@ def read_or_empty(file: Path) -> str:
 
 
 def read_number(file: Path, name: str) -> int:
-    """Return the number on the line that starts with `name`, or 0."""
+    """Return the number on the line that starts with `name`, or 0. For "MemFree:", `MemFree: 512 kB` gives 512."""
     rows = (line.split() for line in read_or_empty(file).splitlines() if name in line)
     return next((int(row[1]) for row in rows if len(row) > 1 and row[0] == name and row[1].isdigit()), 0)
 
@@ -81,7 +81,7 @@ class ProcessStat(NamedTuple):
     @property
     def alive(self) -> bool:
         """Whether any thread is running. The main thread can be a zombie while others continue."""
-        return self.state not in "ZX" or self.threads > 1
+        return self.state not in "ZX" or self.threads > 1  # Z is a zombie, and X is dead
 
 
 def read_stat(pid: int | str = "self") -> ProcessStat | None:
@@ -144,7 +144,7 @@ def children(pid: int) -> list[int]:
     if not LISTS_CHILDREN:
         return [stat.pid for stat in read_all_stats() if stat.ppid == pid]
     try:
-        tasks = os.listdir(PROC / str(pid) / "task")  # noqa: PTH208 - as above
+        tasks = os.listdir(PROC / str(pid) / "task")  # noqa: PTH208 - only the names are needed
     except OSError:
         return []
     return [int(child) for task in tasks for child in read_proc(pid, f"task/{task}/children").split()]
@@ -164,6 +164,7 @@ def descendants(pid: int, without: Collection[int] = ()) -> list[int]:
 def ancestors(pid: int) -> list[int]:
     """Return the current ancestors of `pid`, nearest first."""
     lineage: list[int] = []
+    # The topmost process has the parent 0. A pid that is reused during the walk could lead in a circle.
     while (stat := read_stat(pid)) is not None and stat.ppid > 0 and stat.ppid not in lineage:
         pid = stat.ppid
         lineage.append(pid)

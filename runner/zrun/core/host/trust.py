@@ -10,10 +10,10 @@ safe count as well:
 
 There are four checks, for different kinds of places:
 
-    why_untrusted      a path and all folders on the way to it, as for a cached library
-    why_not_private    one folder that nobody else may even read, such as a temporary one
-    why_foreign        only the owners of a folder and its entries, in the user's project
-    open_own           only the owner of one file
+    why_untrusted                a path and all folders on the way to it, as for a cached library
+    why_not_private              one folder that nobody else may even read, such as a temporary one
+    describe_foreign_ownership   only the owners of a folder and its entries, in the user's project
+    open_own                     only the owner of one file
 
 `cache_folder` and `make_temporary_folder` use them to choose places for zrun's own files.
 """
@@ -51,6 +51,8 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
         missing_ok: Judge only the part of the path that exists.
 
     """
+    # The home directory and the folders above it may have any owner, and be writable by their group. That does not hold
+    # for a home such as /tmp/alice, which anyone could have created.
     folders_to_home: set[Path] = set()
     for home in _homes():
         if not _is_in_shared_folder(home):
@@ -74,8 +76,8 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
                 continue
             return f"{place}: {error.strerror}"
 
-        # The home directory and the folders above it may have any owner, and be writable by their group.
         leads_home = not is_target and place in folders_to_home
+        # In a user namespace, a folder such as /usr has an unmapped owner, although it is root's.
         has_excused_owner = leads_home or (not is_target and _is_unmapped(status.st_uid))
         if not has_excused_owner and not _is_own(place, status):
             return f"{place} belongs to another user"
@@ -88,7 +90,7 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
 
 
 def why_not_private(folder: Path) -> str:
-    """Return why a folder is not this user's alone, or "". Ask at each use of a temporary one."""
+    """Return why a folder is not this user's alone, or "". Ask at each use: one in /tmp may have been replaced."""
     try:
         status = folder.lstat()
     except OSError as error:

@@ -82,8 +82,8 @@ class Storage(Protocol):
     def create(self, place: StoragePath, data: bytes) -> bool:
         """Create a file, or raise FileExistsError. `data` must be unique to the caller.
 
-        A store without conditional writes reads `data` back to see whose write has won. It returns False, because it
-        cannot rule out a concurrent creation. Otherwise the result is True.
+        Return whether the caller is certainly the only creator. A store without conditional writes can only read `data`
+        back to see whose write has won. Another write may still follow, so it returns False.
         """
 
     def remove(self, place: StoragePath) -> bool:

@@ -54,7 +54,8 @@ def request_stop(context: EventContext, request: PendingStop) -> None:
     context.set_timer(STOP, request.within_s + GUARD_S)
 
     hold_remark = ""
-    # A script that `obeys` saves when zrun asks it to. The delay of SIGTERM is then only a fallback, and is not shown.
+    # `hold_s` delays SIGTERM until the script's next periodic save, and the user is told so. The exception is a script
+    # that saves on request, for which that delay is only a fallback.
     saves_on_request = job.script_save is not None and job.script_save.save.obeys
     if request.hold_s >= 1 and not saves_on_request:
         hold_remark = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
@@ -113,6 +114,7 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
 
 
 def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:
+    """Have the ranks save and exit, and then start a new attempt. SIGTERM waits `hold_s` for the script's own save."""
     context.job.pending_stop = PendingStop("restart", End.SAVE, within_s, why, hold_s=hold_s)
     cancel_fault_timers(context)
     context.set_timer(STOP, within_s + GUARD_S)

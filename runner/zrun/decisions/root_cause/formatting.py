@@ -56,7 +56,7 @@ def explain_crash(cause: Failure) -> list[str]:
     if cause.code in _EXPLANATIONS:
         return [_EXPLANATIONS[cause.code]]
     if cause.code == ErrorCode.DEVICE_ERROR:
-        # `batch_is_suspect` means that the error has been located at this batch.
+        # If the error has been traced to this batch, only its source line remains uncertain.
         unknown = "line" if cause.batch_is_suspect else "line, step and batch"
         return [f"device errors are asynchronous, so the {unknown} that launched the failed kernel may be earlier"]
 
@@ -151,8 +151,8 @@ def _shorten_error(headline: str, failure: Failure) -> str:
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
     """Return the hang detector's summary, its *roll call*, with the source lines at which the ranks are stuck.
 
-    A deadlock gets the line of each of its *sides*, which are one rank of each party. Any other hang gets the line of
-    its first suspect.
+    If ranks 0-3 and ranks 4-7 wait for each other, one rank of each group is a *side* of that deadlock, and each side's
+    line is added. Any other hang gets the line of its first suspect.
     """
     # By rank: its line of the user's code, and the library function that it has called there. Where both the suspicion
     # and a failure have one, the suspicion's is used.
@@ -248,7 +248,7 @@ def describe_failure(failure: Failure) -> str:
 
 
 def describe_secondary_failures(rest: Sequence[Failure], since: float | None) -> list[str]:
-    """Return one reason for each weight among the failures other than the root cause."""
+    """Return one reason for each weight among the other failures. `since` is the time of the root cause."""
     reasons: list[str] = []
     for weight in Weight:
         group = [failure for failure in rest if root_cause_weight(failure) is weight]

@@ -21,7 +21,10 @@ _Decoder = Callable[[Any], Any]
 
 
 class StatusView(JobStatus):
-    """A job's status as a command knows it. From verdict.json, the live data is blank; without that file, all is."""
+    """A job's status as a command knows it.
+
+    If no coordinator answers, it comes from verdict.json, which has no live data. Without that file, it is all blank.
+    """
 
     live: bool
     """Whether a coordinator has just answered."""
@@ -87,8 +90,7 @@ def _view_decoder(shape: Any) -> _Decoder:
         view = dict(data) if isinstance(data, dict) else {}
         for key, decode_field, absent in fields:
             if absent is not None and key not in view:
-                # A missing key takes the value of an earlier key (`same_as`), which is decoded by now, or a fixed
-                # value.
+                # `same_as` names an earlier key, which is decoded by now.
                 view[key] = view[absent.same_as] if absent.same_as else absent.value
             view[key] = decode_field(view.get(key))
         return view

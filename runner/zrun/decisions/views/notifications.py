@@ -29,7 +29,7 @@ LONGEST: Final = 1500
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """A notification. `on` is its category in `notify.on`; `facts` are structured fields shown with the text."""
+    """A notification. `on` is its category in `notify.on`, such as "hang". `facts` are shown with the text."""
 
     key: str
     on: str
@@ -38,7 +38,7 @@ class Notification:
 
 
 def list_notifications(job: Job, now: float) -> Iterator[Notification]:
-    """Yield notifications in chronological order. `now` is machine time."""
+    """Yield notifications in chronological order. `now` is on the clock of the job's state machine."""
     timeline: list[tuple[float, Notification]] = []
     for incident in job.incidents:
         timeline += _hang(job, incident, now)
@@ -65,7 +65,7 @@ def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Not
     if incident.suspicion and until - incident.opened_at < SUSPICION_S:
         return
     is_being_ended = incident is job.open_incident and job.stage in {Stage.SETTLING, Stage.ENDING}
-    # zrun began to end the attempt `stood_s` after the incident was opened.
+    # Wait for the source line, up to EVIDENCE_S after zrun began to end the attempt (at `opened_at + stood_s`).
     if is_being_ended and now - incident.opened_at - incident.stood_s < EVIDENCE_S:
         return
 

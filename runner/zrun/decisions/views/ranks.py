@@ -40,12 +40,11 @@ _DONE: Final = int(Phase.DONE)
 
 @dataclass(frozen=True, slots=True)
 class NodeRows:
-    """One node's packed rows. `is_unreachable` means unreachable; `expected_rank_count` is the expected rank count."""
+    """One node's packed rows."""
 
     node: str
     rows: bytes
     report_age_s: float = 0.0
-    """The age of the node's report."""
     is_unreachable: bool = False
     expected_rank_count: int = 0
 
@@ -59,7 +58,6 @@ class Pace:
     """The steps that all ranks have reached and completed, and the step time of the slowest rank."""
 
     ranks: int = 0
-
     step: int = 0
     completed_step: int = 0
     step_s: float = 0.0
@@ -68,7 +66,7 @@ class Pace:
 def rank_ranges(blocks: Sequence[NodeRows]) -> list[tuple[int, int]]:
     """Return (first rank, rank count) per node.
 
-    A node that has not reported yet is taken to follow the previous one, with its planned count.
+    A node that has not reported yet is taken to follow the previous one, with its expected count.
     """
     ranges = []
     first = 0
@@ -105,7 +103,7 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
 
 
 def motion(blocks: Sequence[NodeRows]) -> Motion | None:
-    """Return how far the running ranks are, how long none has made progress (`quiet_s`), and whether all are idle.
+    """Return how far the running ranks are, how long none has made progress, and whether all are idle.
 
     Return None if no rank runs, or if zrun cannot see the progress of one.
     """
@@ -147,6 +145,7 @@ def join_rows(blocks: Sequence[NodeRows]) -> bytes:
 
 
 def _finite(values: Iterable[float]) -> list[float]:
+    """Replace NaN and infinity by 0, so that a damaged row cannot put them into the status."""
     return [value if math.isfinite(value) else 0.0 for value in values]
 
 

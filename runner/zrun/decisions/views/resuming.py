@@ -117,6 +117,7 @@ def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None
 
     text = describe_point(point)
     if point.obstacle is Obstacle.NOT_SAVED_YET:
+        # The usual text, "zrun has not saved this training yet", would be wrong beside an existing snapshot.
         text = "start over from step 1, because there is no checkpoint yet"
     return {"source": point.source.value, "step": point.step, "tier": point.tier or None, "text": text}
 
@@ -140,7 +141,7 @@ def describe_point(point: ResumePoint) -> str:
     if point.obstacle is Obstacle.NOT_ACCEPTED:
         return "fail again, unless the error is fixed or restart.args makes the script load its checkpoint"
 
-    # `origin` is a checkpoint from before the job. A script that has read it evidently has a way to resume.
+    # `origin` is a checkpoint from before the job. A script that has read it evidently has its own way to resume.
     if point.obstacle in {Obstacle.NO_KNOWN_WAY, Obstacle.EXPORT} and point.origin:
         text = f"rely on the script, which read {point.origin} at its start, to load its newest save"
         if point.obstacle is Obstacle.EXPORT:

@@ -39,7 +39,7 @@ class Motion:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A standstill from which an attempt has not recovered. The job was still RUNNING at `until`."""
+    """The period for which an attempt has stood still. `until` is the last look at which the job was RUNNING."""
 
     since: float
     until: float
@@ -47,7 +47,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Standstill:
-    """The result of the latest look, in machine time. The default is that of a job that advances."""
+    """The result of the latest `look`, on the clock of the job's state machine. By default, the job advances."""
 
     limit_s: float = math.inf
     """A rank is stalled after this long without progress."""
@@ -102,9 +102,11 @@ class StandstillWatch:
 
         limit_s = _limit_s(motion, steps_per_s)
         no_progress_since = None
-        if motion.since_progress_s >= limit_s:  # the date must not move with the delays of later reports
+        if motion.since_progress_s >= limit_s:
+            # Keep the start time from an earlier look. Computed anew, it would vary with the delay of each report.
             known_since = None if has_new_step else previous.no_progress_since
             no_progress_since = known_since or now - motion.since_progress_s
+        # Until a step has been timed, nobody knows when the next is due.
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
 
         spans = dict(previous.spans)

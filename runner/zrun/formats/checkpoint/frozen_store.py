@@ -18,13 +18,14 @@ FOLDER: Final = "frozen"
 
 
 def store_in(directory: StoragePath) -> Path | None:
-    """Return the store of a checkpoint directory. An object store has none."""
+    """Return the store of a checkpoint directory. A directory in a bucket, such as one on S3, has none."""
     return directory / CONTROL / FOLDER if isinstance(directory, Path) else None
 
 
 def store_of(checkpoint: StoragePath) -> Path | None:
     """Return the store that a checkpoint refers to, even after it was moved aside into the control folder."""
     directory = checkpoint.parent
+    # A checkpoint is at DIRECTORY/NAME, or after a move at a path such as DIRECTORY/.zrun/leftovers/NAME.
     was_moved = directory.parent.name == CONTROL
     return store_in(directory.parent.parent if was_moved else directory)
 
@@ -36,6 +37,7 @@ def find_unused(directory: StoragePath) -> Path | None:
         return None
 
     # Checkpoints that were moved aside lie in the other folders of `.zrun`, and may need the store too.
+    # Those in "trash" are already being deleted.
     moved_aside = [folder for folder in store.parent.iterdir() if folder.name != "trash"]
     checkpoints = [checkpoint for place in (directory, *moved_aside) for checkpoint in scan(place, tensors=False)]
     manifests = [checkpoint.manifest for checkpoint in checkpoints if checkpoint.manifest is not None]

@@ -1,9 +1,9 @@
 """The store of the script's files that zrun keeps from being overwritten, deleted or seen, and later may put back.
 
-It is the folder STORE in the run directory. A file that cannot get there is kept in FALLBACK, beside its own place.
-A place gets its name only once all of its content is there, so a kill leaves no part of a file under that name.
+It is the folder STORE in the run directory. If a file cannot get there, as from another disk, FALLBACK is used.
 
-Here a `path` is where the script has a file, and a `place` is where zrun keeps it.
+Here a `path` is where the script has a file, and a `place` is where zrun keeps it. A place appears only once all of its
+content is there, so a kill cannot leave half a file in it.
 
 To protect `out/last.pt` as attempt 1 has left it, a caller gets a name from `name_in`, turns that into candidates with
 `places`, and passes those to `keep`. The file is then at the first of these that works:
@@ -34,7 +34,7 @@ move: Final[Means] = os.rename
 
 
 def places(store: Path, name: Path, beside: Path) -> list[Path]:
-    """Return the places for `name`: in the `store`, and then in the folder `beside`."""
+    """Return the places for `name`: in the `store`, and in `beside`, a folder near the script's file."""
     # The store's parent is the run directory, which is named after the job's id.
     return [store / name, beside / FALLBACK / store.parent.name / name]
 
@@ -106,6 +106,7 @@ def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
     """Move `place` back to `path`. A file that is in the way goes to one of the places `displaced`. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     if reads.exists(path, follow_links=False):
+        # `keep` would take an existing place for success and move nothing, so the rename would destroy the file.
         if any(map(os.path.lexists, displaced)):
             raise FileExistsError(f"{path} is in the way, and its place {displaced[0]} is taken")
         keep(path, displaced, move)

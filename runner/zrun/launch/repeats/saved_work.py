@@ -31,6 +31,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     has_other_source = has_ended and resume_point is not None and resume_point["source"] != ResumeKind.ZRUN
     if not has_other_source and _has_checkpoint(folder):
         return SavedWork.CERTAIN
+    # A command such as `zrun bash sweep.sh` saves nothing itself, but the torchruns that it has called may have.
     if not script_checkpoint and read_launches(folder):
         return SavedWork.IN_LAUNCHES
 
@@ -60,7 +61,7 @@ def _has_script_saved(folder: RunFolder) -> bool:
 def _has_checkpoint(folder: RunFolder) -> bool:
     """Whether the run has one of zrun's own checkpoints to resume from. In doubt, as with an object store, it has."""
     settings = read_spec(folder)["checkpoint"]
-    # Any other value is the path of a checkpoint to start from.
+    # `resume` may be the path of a checkpoint to start from.
     if settings["resume"] not in {"auto", "never"}:
         return True
     directory = parse_location(settings["dir"], folder.root)

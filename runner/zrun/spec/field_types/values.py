@@ -35,6 +35,7 @@ def number(expects: str, at_least: int = 0, at_most: int = units.LARGEST) -> Sca
     form = {"type": "integer", "minimum": at_least, "maximum": at_most}
 
     def parse(text: str) -> int:
+        # A user who writes "unlimited" for a field with a maximum is told that maximum.
         if at_most < units.LARGEST and find_word(text, ("unlimited", "all")):
             raise Wrong(f"{quoted(text)} is not a whole number", f"{at_most}, the largest allowed")
         return units.parse_integer(text, at_least=at_least, at_most=at_most)
@@ -67,6 +68,7 @@ def _boolean(text: str) -> bool:
 
 
 def _false(text: str) -> bool:
+    """Parse a field that accepts only false, such as whether a standby initializes CUDA."""
     if _boolean(text):
         raise Wrong(f"{text} is not supported", "set it to false")
     return False
@@ -124,6 +126,7 @@ def signal_name(text: str) -> str:
 
 def _catchable(text: str) -> str:
     name = signal_name(text)
+    # KILL and STOP cannot be caught. The others already mean a child's exit, Ctrl-C and the end of a suspension.
     if name in {"KILL", "STOP", "CHLD", "INT", "CONT"}:
         raise Wrong(f"{name} cannot announce a preemption", "TERM or USR1")
     return name
@@ -153,10 +156,13 @@ def _step_regex(text: str) -> str:
 
 
 def _checkpoint_interval(text: str) -> tuple[int | None, float | None, int | None, bool, bool]:
-    """Return the steps, seconds and epochs, whether the job says auto, and whether it names an interval.
+    """Parse `checkpoint.every` into five fields of the spec.
 
-    `500 steps` gives (500, None, None, False, True). With `auto`, the ranks choose the interval, and the 600 seconds
-    serve only for estimates.
+        Text        steps   seconds   epochs   auto    explicit
+        500 steps   500     None      None     False   True
+        auto        None    600.0     None     True    False
+
+    With `auto`, the ranks choose the interval, and the 600 seconds serve only for estimates.
     """
     if find_word(text, ("auto",)):
         return None, 600.0, None, True, False
@@ -332,6 +338,7 @@ class _Names(Kind):
 
 
 def _attribute_name(text: str) -> str:
+    # A name, followed by any number of `.name` or `[key]`. A name may contain the wildcard `*`.
     if not re.fullmatch(r"[\w*][\w*+]*(\.[\w*]+|\[[^\]]*\])*", text):
         raise Wrong(f"{quoted(text)} is not an attribute's name, such as started or MyCallback.started")
     return text

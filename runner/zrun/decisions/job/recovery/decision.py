@@ -8,16 +8,18 @@ from zrun.decisions.job.state import RankMove
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A restart decision. `charged_fault_class` is the fault class whose budget pays, and `data_to_quarantine` the data to leave out.
+    """Whether the job restarts after a fault, and what changes for its next attempt.
 
-    What `charge_restart_budgets` (budgets.py) records depends on which field is set:
+    What `charge_restart_budgets` (budgets.py) records of the fault depends on which field is set:
 
-        Field            Uses a budget    Counts as an attempt without progress    Remembered, to recognize a repeat
-        free or unfit    no               no                                       no
-        move             no               no                                       yes
-        charged          yes              if it made none (see below)              yes
+        Field                   Uses a budget   Counts as an attempt without progress   Kept, to recognize a repeat
+        is_exempt_from_limits   no              no                                      no
+        nodes_unable_to_start   no              no                                      no
+        move                    no              no                                      yes
+        charged_fault_class     yes             if it made none                         yes
 
-    A quarantine counts as progress, and an infrastructure fault leaves that count as it is.
+    Finding bad data counts as progress, because the next attempt leaves it out. A fault of the infrastructure, such as
+    a lost node, never counts as an attempt without progress.
     """
 
     restart: bool
@@ -25,6 +27,7 @@ class Decision:
     backoff_s: float = 0.0
     charged_fault_class: FaultClass | None = None
     data_to_quarantine: tuple[str, ...] = ()
+    """The batches or samples that later attempts leave out."""
     data_to_unquarantine: tuple[str, ...] = ()
     """The data to take back, because leaving it out has not helped."""
     nodes_unable_to_start: tuple[str, ...] = ()
@@ -32,7 +35,7 @@ class Decision:
     hint: str = ""
     """What the user can do if a plain `zrun resume` would fail again."""
     sync_steps: tuple[int, int] | None = None
-    """The steps that later attempts synchronize to locate a device error."""
+    """The first and last step in which later attempts wait for the GPU, to find the step that causes its error."""
     nodes_to_exclude: tuple[str, ...] = ()
     """Suspect nodes that the next attempt avoids."""
     move: RankMove | None = None

@@ -76,7 +76,8 @@ def _is_script_error(failure: Failure) -> bool:
     name = short_type(failure)
     if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
         return False
-    # In the phase "boot", none of the script has run yet, so the missing file is not one of its data files.
+    # A missing file counts only in the phase "boot", before the script runs. Later it may be data on storage that is
+    # briefly unavailable, so a retry may succeed.
     return name != "FileNotFoundError" or failure.phase == "boot"
 
 
@@ -89,7 +90,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
         return False
 
-    # `root_cause_weight` tells a cause from a secondary failure, such as a lost connection. Only failures of the same weight count.
+    # Count only failures of the same weight: a rank that has merely lost its connection to the failed one has another.
     alike = [other for other in incident.failures if root_cause_weight(other) is root_cause_weight(failure)]
     failed_ranks = {other.rank for other in alike if _signature(other) == _signature(failure)}
     world_size = _count_ranks(job, attempt)
