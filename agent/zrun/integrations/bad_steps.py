@@ -45,7 +45,7 @@ class BadSteps:
         self._training = training_of(rank)
         self._data = rank.part(StepData)
         self._guard = Guard("reporting a bad batch", rank.warn)
-        self._skipped = frozenset(filter(is_ordinal_id, rank.settings.quarantined))
+        self._quarantined_steps = frozenset(filter(is_ordinal_id, rank.settings.quarantined))
         """The entries of the quarantine that name a step, such as `s000012`."""
 
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
@@ -60,7 +60,12 @@ class BadSteps:
             self.unskippable_reason = find_obstacle()
 
         # A Session skips its quarantined batches itself, so the warning would be wrong there.
-        if self._skipped and self.unskippable_reason is not None and rank.rank == 0 and not self._training.uses_session:
+        if (
+            self._quarantined_steps
+            and self.unskippable_reason is not None
+            and rank.rank == 0
+            and not self._training.uses_session
+        ):
             rank.warn(f"no step of this training is skipped, because {self.unskippable_reason}")
 
     @property
@@ -70,7 +75,11 @@ class BadSteps:
 
     def skips(self) -> bool:
         """Return whether the current step is left out."""
-        return bool(self._skipped) and self._can_skip and any_batch_at(self._training.step + 1) in self._skipped
+        return (
+            bool(self._quarantined_steps)
+            and self._can_skip
+            and any_batch_at(self._training.step + 1) in self._quarantined_steps
+        )
 
     def leave_out(self, device: torch.device) -> torch.Tensor:
         """Return the loss of a micro-batch that is skipped."""
@@ -98,11 +107,11 @@ class BadSteps:
                 synchronize([device])
         except Exception as error:
             with self._guard:
-                self._mark(error)
+                self._attach_step_data(error)
             raise
         return result
 
-    def _mark(self, error: Exception) -> None:
+    def _attach_step_data(self, error: Exception) -> None:
         """Add a description of the step's batches to the error's report, so that the coordinator can blame the data."""
         if isinstance(error, ZrunError):
             # zrun has raised this error itself, so the batch is not to blame.

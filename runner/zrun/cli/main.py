@@ -66,8 +66,11 @@ def _starts_job(word: str) -> bool:
     """Whether the first argument is an option, a script or a program, and not zrun's command or a misspelled one."""
     if word in (*COMMANDS, *ALIASES, "-h", "--help", "--version", "--"):
         return False
-    # The PET_ variables stand for torchrun's --module and --no-python, with which the word need not be a file.
-    if word.startswith("-") or set(word) & set("./=") or env.get("PET_MODULE") or env.get("PET_NO_PYTHON"):
+    # An option, a path such as `train.py`, or an assignment such as `NCCL_DEBUG=INFO`.
+    if word.startswith("-") or set(word) & set("./="):
+        return True
+    # These variables stand for torchrun's --module and --no-python, with which the word need not be a file.
+    if env.get("PET_MODULE") or env.get("PET_NO_PYTHON"):
         return True
     if os.path.isfile(word):  # noqa: PTH113 - never raises
         return True
@@ -167,7 +170,7 @@ def report_errors(work: Callable[[], Any]) -> int:
             raise
         return Exit.DONE
     except OSError as error:
-        if _folder_is_gone():
+        if _is_working_directory_gone():
             return _report_error(UsageError("the current directory was removed", "cd to an existing directory"))
         where = f"{str(error.filename)[:200]}: " if error.filename else ""
         console.say(f"zrun: {where}{error.strerror or error}")
@@ -178,7 +181,7 @@ def report_errors(work: Callable[[], Any]) -> int:
         return Exit.OWN_FAILURE
 
 
-def _folder_is_gone() -> bool:
+def _is_working_directory_gone() -> bool:
     try:
         os.getcwd()  # noqa: PTH109 - the question is whether there is one
     except FileNotFoundError:

@@ -35,18 +35,20 @@ def compute_s(flops: float, speed: Speed) -> float | None:
     return None if speed.peak_flops is None else flops / (speed.peak_flops * speed.mfu)
 
 
-def overlapped_step_s(compute: float | None, wire: float | None) -> float | None:
+def overlapped_step_s(compute: float | None, communication_s: float | None) -> float | None:
     """Return the step time with perfect overlap: the longer of the times that are known and nonzero."""
-    return max((seconds for seconds in (compute, wire) if seconds), default=None)
+    return max((seconds for seconds in (compute, communication_s) if seconds), default=None)
 
 
-def find_bottleneck(compute: float | None, wire: float | None, inter_s: float) -> str | None:
+def find_bottleneck(compute: float | None, communication_s: float | None, inter_s: float) -> str | None:
     """Return the step's bottleneck ("compute", "intra" within nodes or "inter" between them), or None if unknown.
 
-    `wire` is the time of all communication, and `inter_s` the part of it that is bound by the links between nodes.
+    `inter_s` is the part of `communication_s` that is bound by the links between nodes.
     """
-    if wire is None or (not wire and compute is None):
+    if communication_s is None:
         return None
-    if compute is not None and compute >= wire:
+    if not communication_s and compute is None:  # as for a single rank of unknown speed
+        return None
+    if compute is not None and compute >= communication_s:
         return "compute"
-    return "inter" if inter_s * 2 >= wire else "intra"
+    return "inter" if inter_s * 2 >= communication_s else "intra"

@@ -28,14 +28,14 @@ class BatchRecords:
         self._source = source
         self._target = target
         self._storage = storage
-        self._copied: dict[tuple[int, int], int] = {}
+        self._copied_bytes: dict[tuple[int, int], int] = {}
         """The bytes copied so far, by rank and segment number."""
         self._due_at = time.monotonic() + COPY_EVERY_S
 
     def poll(self) -> None:
         if time.monotonic() >= self._due_at and self._storage is not None and self._storage.idle:
             self._due_at = time.monotonic() + COPY_EVERY_S
-            self._storage.start(self._copy)
+            self._storage.start(self._copy_all_segments)
 
     def drain(self, *, remove: bool = False) -> None:
         """Copy what is left. If the storage is stalled, return and let the copy happen once it answers.
@@ -43,12 +43,12 @@ class BatchRecords:
         Pass `remove` once the ranks have ended, to delete their node-local segments.
         """
         if self._storage is None:
-            self._copy(remove=remove)
+            self._copy_all_segments(remove=remove)
         else:
             with suppress(OSError):
-                self._storage.post(lambda: self._copy(remove=remove))
+                self._storage.post(lambda: self._copy_all_segments(remove=remove))
 
-    def _copy(self, *, remove: bool = False) -> None:
+    def _copy_all_segments(self, *, remove: bool = False) -> None:
         for segment in list_segments(self._source):
             with suppress(OSError):  # no warning here, since the writer of the ranks' logs reports a full disk
                 self._copy_segment(*segment)
@@ -57,16 +57,16 @@ class BatchRecords:
 
     def _copy_segment(self, rank: int, number: int) -> None:
         with os.fdopen(open_plain(segment_path(self._source, rank, number)), "rb") as source:
-            if os.fstat(source.fileno()).st_size == self._copied.get((rank, number)):
+            if os.fstat(source.fileno()).st_size == self._copied_bytes.get((rank, number)):
                 return
             make_folder(self._target)
             with os.fdopen(open_append(segment_path(self._target, rank, number)), "ab") as target:
                 source.seek(os.fstat(target.fileno()).st_size)
                 target.write(source.read())
-            self._copied[rank, number] = source.tell()
+            self._copied_bytes[rank, number] = source.tell()
 
         # Keep only this rank's newest KEPT_SEGMENTS copies.
-        for old_rank, old_number in list(self._copied):
+        for old_rank, old_number in list(self._copied_bytes):
             if old_rank == rank and old_number <= number - KEPT_SEGMENTS:
-                del self._copied[rank, old_number]
+                del self._copied_bytes[rank, old_number]
                 segment_path(self._target, rank, old_number).unlink(missing_ok=True)

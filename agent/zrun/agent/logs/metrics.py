@@ -34,33 +34,33 @@ MAX_WAITING: Final = 8 << 20
 class _RankSpool:
     """The file to which one rank appends its metrics.
 
-    `read` is how far this agent has read it, and `stored` how much of it has reached the run directory. A restarted
-    agent continues from `stored`, which is kept in a second file.
+    This agent has read it up to `read_offset`, and the run directory has it up to `stored_offset`. A restarted
+    agent continues from `stored_offset`, which is kept in a second file.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._offset_file = path.with_suffix(".metrics-offset")
-        self.read = 0
+        self.read_offset = 0
         with contextlib.suppress(OSError, ValueError):
-            self.read = int(self._offset_file.read_text())
-        self.stored = self.read
+            self.read_offset = int(self._offset_file.read_text())
+        self.stored_offset = self.read_offset
 
     def new_lines(self) -> list[bytes]:
         try:
-            if self._path.stat().st_size <= self.read:
+            if self._path.stat().st_size <= self.read_offset:
                 return []
             with self._path.open("rb") as file:
-                file.seek(self.read)
+                file.seek(self.read_offset)
                 lines = [line for line in file.readlines(BLOCK) if line.endswith(b"\n")]
         except OSError:
             return []  # the rank has reported nothing
-        self.read += sum(map(len, lines))
+        self.read_offset += sum(map(len, lines))
         return lines
 
     def mark_stored(self, offset: int) -> None:
-        before = self.stored
-        self.stored = offset
+        before = self.stored_offset
+        self.stored_offset = offset
         if offset == before:
             return
         with contextlib.suppress(OSError):  # a later agent would repeat lines, which readers drop
@@ -106,39 +106,38 @@ class MetricLog:
         self.add_ranks(ranks)
 
         self._waiting = bytearray()
-        self._writing: tuple[Future[int], int, dict[int, int]] | None = None
-        """The append in progress: the file's size afterwards, its length, and the spool offsets that it covers."""
+        self._pending_append: tuple[Future[int], int, dict[int, int]] | None = None
+        """A future of the file's new size, the count of appended bytes, and each rank's spool offset after them."""
         self._written_at = -math.inf
         self._file_bytes = 0
         self._warned: set[str] = set()
 
         self._points = Points()
         self._charted: set[str] = set()
-        self._omitted = False
+        self._has_omitted_chart = False
         """Whether a value has got no chart, because there are too many names."""
-        self._loss: LastLoss | None = None
-        """The latest value of the main loss."""
+        self._main_loss: LastLoss | None = None
 
     def add_ranks(self, ranks: list[int]) -> None:
         self._spools |= {rank: _RankSpool(self._spool_dir / f"rank-{rank}.metrics") for rank in sorted(ranks)}
 
     def poll(self) -> None:
-        self._read()
+        self._read_spools()
         self._finish_write()
         if time.monotonic() >= self._written_at + WRITE_EVERY_S:
             self._write(wait=False)
 
     def drain(self) -> None:
         """Read and store everything, unless the storage stalls or fails."""
-        while self._read():
+        while self._read_spools():
             pass
-        if self._writing is not None and self._storage is not None:
+        if self._pending_append is not None and self._storage is not None:
             with contextlib.suppress(StorageStalledError):
                 self._storage.call(lambda: None)  # the thread works in order, so this waits for the append
         self._finish_write()
         # Each write makes room in `_waiting` for more of the spools.
         while self._write(wait=True):
-            while self._read():
+            while self._read_spools():
                 pass
 
     def remove_drained(self) -> None:
@@ -154,9 +153,9 @@ class MetricLog:
         self._points = Points()
         now = time.time()
         aged = [replace(point, at=max(0.0, now - point.at)) for point in points]
-        return ChartData(self._job, self._attempt, aged, self._loss, omitted=self._omitted)
+        return ChartData(self._job, self._attempt, aged, self._main_loss, omitted=self._has_omitted_chart)
 
-    def _read(self) -> bool:
+    def _read_spools(self) -> bool:
         """Read one block of each rank, and return whether there was any."""
         has_read = False
         redactor = self._redactor()
@@ -177,7 +176,7 @@ class MetricLog:
 
     def _should_store(self, rank: int) -> bool:
         """Whether this rank's new lines are still to be written to the node's file."""
-        lowest = next(number for number, spool in self._spools.items() if spool.read)
+        lowest = next(number for number, spool in self._spools.items() if spool.read_offset)
         if rank == lowest or self._file_bytes < self._cap_bytes:
             return True
         self._warn_once(f"{self._file.name} has reached its share of logs.max_size, so only rank {lowest} is recorded")
@@ -192,22 +191,22 @@ class MetricLog:
             name = full_name[:MAX_NAME_LENGTH]
             # Several names may look like a loss, and `replaces` picks the main one.
             loss = LastLoss(record.step, name, number) if loss_priority(name) else None
-            if loss is not None and loss.replaces(self._loss):
-                self._loss = loss
-            is_main_loss = loss is not None and self._loss is loss
+            if loss is not None and loss.replaces(self._main_loss):
+                self._main_loss = loss
+            is_main_loss = loss is not None and self._main_loss is loss
             if name in self._charted or len(self._charted) < MAX_CHARTS or is_main_loss:
                 self._charted.add(name)
                 values[name] = Summary.of(number)
             else:
-                self._omitted = True
+                self._has_omitted_chart = True
         if values:
             self._points.add(self._attempt, record.step, record.at, values)
 
     def _write(self, *, wait: bool) -> bool:
         """Start an append if none is in progress, and return whether it has already succeeded."""
-        if self._writing is not None:
+        if self._pending_append is not None:
             return False
-        offsets = {rank: spool.read for rank, spool in self._spools.items()}
+        offsets = {rank: spool.read_offset for rank, spool in self._spools.items()}
         if not self._waiting:
             return False
 
@@ -223,18 +222,18 @@ class MetricLog:
         except OSError as error:
             self._report_failure(error)
             return False
-        self._writing = (future, len(self._waiting), offsets)
+        self._pending_append = (future, len(self._waiting), offsets)
         return self._finish_write()
 
     def _finish_write(self) -> bool:
         """Take the result of the append if it has ended, and return whether it has succeeded."""
-        if self._writing is None:
+        if self._pending_append is None:
             return False
-        future, length, offsets = self._writing
+        future, length, offsets = self._pending_append
         if not future.done():
             return False
 
-        self._writing = None
+        self._pending_append = None
         if (error := future.exception()) is not None:
             self._report_failure(error)
             return False

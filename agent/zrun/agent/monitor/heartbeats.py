@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.activity import Activity
@@ -27,6 +28,10 @@ from zrun.core.ipc.heartbeat_reader import CollectiveRecord, HeartbeatReader, He
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.report import Wait
+
+_NO_PROCESS: Final = "?"
+_STOPPED_STATES: Final = ("T", "t")
+"""Stopped by a signal, and by a debugger."""
 
 
 class HeartbeatMonitor:
@@ -46,7 +51,7 @@ class HeartbeatMonitor:
 
         self._clock = StallTolerantClock(now)
         self._wait_shares = WaitShares()
-        self._steps = steps
+        self._log_steps = steps
         self.stack_activity = StackActivity()
         self.activity = Activity()
         self._waiting = Waiting()
@@ -62,16 +67,17 @@ class HeartbeatMonitor:
 
     def read(self) -> dict[int, HeartbeatState]:
         heartbeats = {rank: reader.read() for rank, reader in self._readers.items()}
-        # Each reading is also a sample of how much of its time a rank waits in collectives.
+        # Each reading also helps to estimate how much of its time a rank waits in collectives.
         self._wait_shares.record(heartbeats)
-        # `_steps` adds the steps that were recognized in the ranks' printed lines.
-        return self._steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
+        # Add the steps that were recognized in the ranks' printed lines.
+        return self._log_steps.apply_to({rank: self._with_exit_work(rank, state) for rank, state in heartbeats.items()})
 
     def _with_exit_work(self, rank: int, heartbeat: HeartbeatState) -> HeartbeatState:
         """If the script has ended, add when its process last showed work, which tells a slow exit from a hung one."""
         sample = self._samples[rank]
         now = time.monotonic()
-        if not heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT) or sample.state == "?":
+        has_script_ended = heartbeat.flags & (Flag.FINISHED | Flag.ERROR_REPORT)
+        if not has_script_ended or sample.state == _NO_PROCESS:
             return heartbeat
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
@@ -89,7 +95,7 @@ class HeartbeatMonitor:
 
     def any_stopped(self) -> bool:
         """Return whether a signal or a debugger had stopped a rank at the last sample."""
-        return any(sample.state in ("T", "t") for sample in self._samples.values())
+        return any(sample.state in _STOPPED_STATES for sample in self._samples.values())
 
     def recent_collectives(self, rank: int) -> list[CollectiveRecord]:
         """Return the rank's recent collectives, from the ring buffer in its heartbeat block."""
@@ -101,12 +107,14 @@ class HeartbeatMonitor:
         The most recently used group is last. A group without recent collectives has position 0.
         """
         # A rank that has exited without finishing its script has failed.
-        failed = any(not worker.alive and not worker.finished for worker in workers.values())
+        has_any_failed = any(not worker.alive and not worker.finished for worker in workers.values())
         positions: dict[int, list[GroupPosition]] = {}
         for rank, reader in self._readers.items():
             heartbeat = reader.read()
-            # Skip a rank that has never entered a collective, and one that is advancing in a healthy job.
-            if not heartbeat.collectives_entered or (not failed and now - moved_at(heartbeat) < STILL_S):
+            if not heartbeat.collectives_entered:
+                continue
+            # Positions serve to explain a hang or a failure, so an advancing rank of a healthy job needs none.
+            if not has_any_failed and now - moved_at(heartbeat) < STILL_S:
                 continue
             group_codes = workers[rank].groups if rank in workers else set()
             records = self.recent_collectives(rank)
@@ -172,8 +180,8 @@ class HeartbeatMonitor:
         self._rank_pids = set(pids.values())
         for rank, sample in self._samples.items():
             stat = procfs.read_stat(pids[rank]) if rank in pids else None
-            sample.state = stat.state if stat else "?"
-            sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in ("T", "t") else 0.0
+            sample.state = stat.state if stat else _NO_PROCESS
+            sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in _STOPPED_STATES else 0.0
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:
         """Build one report row per rank. `now` is monotonic."""
@@ -216,7 +224,8 @@ def _device_positions(
     positions = {}
     for position in heartbeat.device_status.positions:
         is_host_blocked = position.group in host and host[position.group].is_inside_collective
-        if position.op < len(OPS) and (heartbeat.device_stalled or not is_host_blocked):
+        is_known_operation = position.op < len(OPS)
+        if is_known_operation and (heartbeat.device_stalled or not is_host_blocked):
             positions[position.group] = position_on_device(position, records)
     return positions
 

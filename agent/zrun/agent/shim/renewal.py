@@ -27,7 +27,7 @@ class LeaseRenewer:
         self._clock = StallTolerantClock(time.monotonic())
         """The guard's clock. It starts at 0, and leaves out the time in which the shim itself was stalled."""
         self._guard = LeaseGuard(0.0, state["lease_s"])
-        self._granted: list[float] = []
+        self._granted_request_times: list[float] = []
         """When each granted renewal was requested. The requests' threads append to it, and `poll` empties it."""
 
     @property
@@ -52,8 +52,8 @@ class LeaseRenewer:
         """
         self._clock.tick(time.monotonic())
         now = self._clock.elapsed_s
-        while self._granted:
-            self._guard.renewed(self._granted.pop())
+        while self._granted_request_times:
+            self._guard.renewed(self._granted_request_times.pop())
 
         if self._guard.begin_renewal(now):
             # Use a thread, so that the shim can kill the ranks in time even if the request hangs.
@@ -61,9 +61,9 @@ class LeaseRenewer:
                 threading.Thread(target=self._renew, args=(now,), daemon=True).start()
         return self._guard.exceeded_s(now)
 
-    def _renew(self, now: float) -> None:
+    def _renew(self, requested_at: float) -> None:
         if request_renewal(self._endpoint, self._job, self._boot, self._guard.lease_s):
-            self._granted.append(now)
+            self._granted_request_times.append(requested_at)
 
 
 def request_renewal(endpoint: Endpoint, job: str, boot: str, timeout_s: float) -> bool:

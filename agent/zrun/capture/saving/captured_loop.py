@@ -201,7 +201,8 @@ class CapturedLoop:
         A loop that ends for a stop, or through the script's SIGTERM handler, is not complete and may be resumed.
         """
         self._sequence.saver.finish()
-        if self._rank.rank == 0 and not (
-            self._training.stop_handler.requested() or script_handlers.script_owns_exit(self._rank)
-        ):
+        if self._rank.rank != 0:
+            return
+        was_interrupted = self._training.stop_handler.requested() or script_handlers.script_owns_exit(self._rank)
+        if not was_interrupted:
             self._sequence.cache.training_ended(framework_saved=False)

@@ -43,10 +43,10 @@ class LoopComponents(TrainState):
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         trained = (parameter for group in groups for parameter in group["params"])
         # Tensors that are trained outside any model, such as a temperature, get a module, to be saved like weights.
-        if loose := [parameter for parameter in trained if id(parameter) not in in_models]:
+        if outside_models := [parameter for parameter in trained if id(parameter) not in in_models]:
             holder = nn.Module()
             # They need not be Parameters, so they cannot be registered in the usual way.
-            holder._parameters.update({f"p{number}": tensor for number, tensor in enumerate(loose)})  # noqa: SLF001
+            holder._parameters.update({f"p{number}": tensor for number, tensor in enumerate(outside_models)})  # noqa: SLF001
             models = [*models, holder]
 
         self.strategy = strategy_of(models, optimizers)
@@ -107,9 +107,11 @@ class LoopComponents(TrainState):
         """Put the buffers back, which a forward pass may change. Raises RefusalError if anything else has changed."""
         # The prologue may have unsharded or replaced tensors, so index them again.
         self._reindex()
-        now = self._checksums()
+        checksums_now = self._checksums()
         buffers = self._buffers()
-        changed = [name for name in loaded.checksums | now if now.get(name) != loaded.checksums.get(name)]
+        changed = [
+            name for name in loaded.checksums | checksums_now if checksums_now.get(name) != loaded.checksums.get(name)
+        ]
         changed += [
             name
             for name, buffer in loaded.buffers.items()

@@ -19,22 +19,22 @@ class OwnCode:
 
     def __init__(self, package: str) -> None:
         self.package = package
-        self._known: dict[str, bool] = {}
+        self._is_included_by_module: dict[str, bool] = {}
 
     def includes_module(self, module: str) -> bool:
-        if module not in self._known:
-            started = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]
-            is_in_package = module.partition(".")[0] in {self.package, started} and file_of(module) is not None
-            self._known[module] = module == "__main__" or is_in_package or is_user_module(module)
-        return self._known[module]
+        if module not in self._is_included_by_module:
+            started_package = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]
+            is_in_package = module.partition(".")[0] in {self.package, started_package} and file_of(module) is not None
+            self._is_included_by_module[module] = module == "__main__" or is_in_package or is_user_module(module)
+        return self._is_included_by_module[module]
 
     def modules(self) -> list[str]:
         """Return the names of the imported modules that belong to the script's code, other than `__main__`."""
         main = sys.modules["__main__"]
-        plain = (
+        imported_names = (
             name for name, module in list(sys.modules.items()) if type(module) is ModuleType and module is not main
         )
-        return sorted(filter(self.includes_module, plain))
+        return sorted(filter(self.includes_module, imported_names))
 
     def texts(self) -> dict[str, str]:
         """Return the text of each file, as it was when first asked for."""

@@ -23,12 +23,12 @@ def plan_files(saved: StateDicts, component: str, module: str, config_path: str 
 
     `module` is the user's choice of a part of the component, or "". Raises ZrunError.
     """
-    info = saved.model_description(component)
-    inner_models = info.get("inner_models", {})
+    component_description = saved.model_description(component)
+    inner_models = component_description.get("inner_models", {})
     if inner_models and not module:
         module = _choose_module(component, inner_models)
     # The description was saved with the model. It has the Transformers "config", and for a PEFT model its "adapters".
-    description = inner_models.get(module, {}) if module else info
+    description = inner_models.get(module, {}) if module else component_description
 
     files = Files()
     state = _read_module(saved, component, module, files.warnings)

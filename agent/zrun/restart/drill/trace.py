@@ -64,7 +64,7 @@ class Trace:
         self._unreadable_count = 0
         """How many unreadable tensors and modules the trace has named."""
 
-        self._last_step = drill.last_step
+        self._final_step = drill.last_step
         """The step after which the drill ends. If it is 0, `record_step` derives it from the first step."""
         self._completed_step = 0
         self._writer = StepWriter(drill.trace_file(rank.attempt, rank.rank, env.get(env.JOB)))
@@ -72,22 +72,22 @@ class Trace:
 
     def record_update(self, optimizer: Any) -> None:
         """Record the state and the learning rates before an `optimizer.step()`, unless that call does not train."""
-        has_done_last_step = self._last_step > 0 and self._completed_step >= self._last_step
-        if self._drill.steps and has_done_last_step:
+        has_done_final_step = self._final_step > 0 and self._completed_step >= self._final_step
+        if self._drill.steps and has_done_final_step:
             self._wait_for_stop()
-        steps = optimizer_steps_of(self._rank)
-        if not steps.is_real_update:
+        optimizer_steps = optimizer_steps_of(self._rank)
+        if not optimizer_steps.is_real_update:
             return
 
         self._weights.add_optimizer(optimizer)
-        self._state_guard.wrap(self._record_state)(optimizer, steps)
+        self._state_guard.wrap(self._record_state)(optimizer, optimizer_steps)
         rates = [group.get("lr") for group in getattr(optimizer, "param_groups", ())]
         # A custom optimizer may have no "lr". The trace then has no rates for this update.
         if None not in rates and not is_capturing():
             self._rates.append(" ".join(repr(float(rate)) for rate in rates))
 
-    def _record_state(self, optimizer: Any, steps: OptimizerSteps) -> None:
-        state = self._updates.add(optimizer, steps, self._weights)
+    def _record_state(self, optimizer: Any, optimizer_steps: OptimizerSteps) -> None:
+        state = self._updates.add(optimizer, optimizer_steps, self._weights)
         if state is not None:
             self._write({"before": training_of(self._rank).step + 1, "state": state})
 
@@ -103,10 +103,10 @@ class Trace:
     def record_step(self, step: int, batch: str | None, *, session: bool) -> None:
         """Write the line of a completed step. `session` says whether a Session runs the loop."""
         # A drill of 20 steps that begins with step 101 ends after step 120.
-        if not self._last_step and self._drill.steps:
-            self._last_step = step + self._drill.steps - 1
+        if not self._final_step and self._drill.steps:
+            self._final_step = step + self._drill.steps - 1
 
-        models = self._weights_guard.wrap(self._take_weights)(step) or {}
+        models = self._weights_guard.wrap(self._digest_models)(step) or {}
         # `prints` has two characters for each tensor, by which a comparison names the tensor that differs.
         weights = {label: f"{model.digest}:{model.prints}" for label, model in models.items()}
 
@@ -149,15 +149,15 @@ class Trace:
         self._write(record.to_line() | details)
 
         # Usually `record_update` stops the rank before a step beyond the last. But zrun may have missed the update.
-        if self._drill.steps and self._completed_step > self._last_step:
+        if self._drill.steps and self._completed_step > self._final_step:
             self._wait_for_stop()
 
-    def _take_weights(self, step: int) -> dict[str, ModelDigest]:
+    def _digest_models(self, step: int) -> dict[str, ModelDigest]:
         """Return the digests of all models, and write the names of their tensors to the trace if those are new."""
         if is_capturing():
             return {}
         # The search for newly created models is slow, so it is forced only at the last step.
-        models = self._weights.take(search=step + self.step_offset == self._last_step)
+        models = self._weights.take(search=step + self.step_offset == self._final_step)
         names = {label: model.names for label, model in models.items() if self._tensor_names.get(label) != model.names}
         if names or len(self._weights.unreadable_names) > self._unreadable_count:
             self._unreadable_count = len(self._weights.unreadable_names)

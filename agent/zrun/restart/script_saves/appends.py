@@ -65,7 +65,8 @@ class Appends:
             if len(self.emptied_paths) < _MAX_REMEMBERED:
                 self.emptied_paths.add(name)  # for these operations, the name is already the real path
             return
-        if not event.flags & os.O_APPEND or len(self._reported_paths) >= _MAX_REPORTED:
+        is_appending = event.flags & os.O_APPEND
+        if not is_appending or len(self._reported_paths) >= _MAX_REPORTED:
             return
 
         # The file is being opened for appending. A script may do that once per row, so report it only the first time.
@@ -74,7 +75,7 @@ class Appends:
         if path in self._reported_paths or path.startswith(self.own_dirs) or not _is_data(path):
             return
         self._reported_paths.add(path)
-        if (size := _size(path)) is not None:
+        if (size := _regular_file_size(path)) is not None:
             self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied_paths)
 
 
@@ -115,12 +116,12 @@ class OpenOutputs:
         self._next_poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 
     def _record_open_file(self, path: Path) -> None:
-        if (
-            path.name in self._appends.seen_base_names
-            or str(path) in self._appends.emptied_paths
-            or _NOT_DATA.search(str(path))
-        ):
+        if path.name in self._appends.seen_base_names:
             return
+        # An emptied file has only this attempt's rows, and repeated lines in a log do no harm.
+        if str(path) in self._appends.emptied_paths or _NOT_DATA.search(str(path)):
+            return
+
         self._appends.seen_base_names.add(path.name)
         # Shared memory in /dev/shm, zrun's files and a deleted temporary file are no output of the script.
         if not str(path).startswith(("/dev/", *self._appends.own_dirs)) and path.exists():
@@ -150,7 +151,7 @@ def _is_data(path: str) -> bool:
     return not _NOT_DATA.search(path)
 
 
-def _size(path: str) -> int | None:
+def _regular_file_size(path: str) -> int | None:
     """Return the size of a regular file, 0 if it does not exist yet, and None for any other kind of file."""
     try:
         status = os.stat(path)  # noqa: PTH116

@@ -79,8 +79,8 @@ class AttributeState:
 
         self._finder = finder
         self._loaded = loaded or LoadedAttributes()
-        self._source = MethodSource()  # reads the code of the owners' methods
-        self._clocks = Clocks(self._source)  # recognizes attributes that hold a reading of a clock
+        self._method_source = MethodSource()  # reads the code of the owners' methods
+        self._clocks = Clocks(self._method_source)  # recognizes attributes that hold a reading of a clock
         self._unsavable = Unsavable(finder, restores_state_dicts=restores_state_dicts)
         self._saver = AttributeSaver(finder, Serializer(finder, self._clocks), self._loaded, self._unsavable)
 
@@ -95,7 +95,7 @@ class AttributeState:
             return _is_small(tensors) and not path.startswith(f"{data}.")
 
         survey = self._saver.take_baseline(is_saved_unchanged, by_hook=False)
-        self._outlines = self._outline(survey)
+        self._setup_outlines = self._describe_setup_values(survey)
         self.unsavable_reason = self._unsavable.reason_to_give_up
         """Names a value that the framework's checkpoint restores, but that zrun cannot save, or is None.
 
@@ -130,7 +130,7 @@ class AttributeState:
         self._write_summary()
         self._torch_hooks.first_step_ended()
 
-    def _outline(self, survey: AttributeSurvey) -> dict[str, Any]:
+    def _describe_setup_values(self, survey: AttributeSurvey) -> dict[str, Any]:
         """Describe the values that the set-up has made, so that a resume notices an edit of the script."""
         if self._loaded.was_loaded:
             return {}  # the framework's checkpoint has overwritten what the set-up made
@@ -145,7 +145,7 @@ class AttributeState:
 
     def state_dict(self) -> dict[str, Any]:
         try:
-            state = self._saver.make_records(self._outlines)
+            state = self._saver.make_records(self._setup_outlines)
         finally:
             self.unsavable_reason = self._unsavable.reason_to_give_up
         if self.unsavable_reason is not None and self._has_begun_epoch:
@@ -157,7 +157,9 @@ class AttributeState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.pending_records = dict(state)
         self._torch_hooks.take_counts(self.pending_records)
-        self._restoration = Restoration(self._finder, self.pending_records, self._outlines, self._source, self._clocks)
+        self._restoration = Restoration(
+            self._finder, self.pending_records, self._setup_outlines, self._method_source, self._clocks
+        )
 
     def apply(self, *, final: bool, quiet: bool = False) -> None:
         """Put the restored state into the attributes. The `final` call reports what does not fit, unless `quiet`."""

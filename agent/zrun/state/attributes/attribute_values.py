@@ -1,6 +1,6 @@
 """The form in which a checkpoint holds an attribute's value, without pickle. See packing.py and unpacking.py.
 
-What is not plain data becomes a *stand-in*: a dict with one of the keys below. Checkpoints store those keys.
+What is not plain data becomes a *stand-in*: a dict with one of the keys below. A checkpoint may hold, for example:
 
     {"zrun:object": ["trainer.meter", "__main__", "Meter", ["total", "count"]]}
 

@@ -24,7 +24,7 @@ def parameters(ddp: DistributedDataParallel) -> dict[str, nn.Parameter]:
 
 def prime(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
     """Send zero gradients to the reducer in `order`, leaving `.grad` unchanged. All ranks must call this."""
-    with _suspend_hooks(parameters(ddp).values()):
+    with _without_gradients_and_hooks(parameters(ddp).values()):
         ddp.reducer.prepare_for_backward([])
         _backward_zeros(ddp, order)
 
@@ -36,7 +36,7 @@ def prime_static(ddp: DistributedDataParallel, counts: Mapping[str, int], order:
     or None if there has not been one.
     A gradient can arrive more than once, as when a layer is used twice under reentrant activation checkpointing.
     """
-    with _suspend_hooks(parameters(ddp).values()):
+    with _without_gradients_and_hooks(parameters(ddp).values()):
         ddp.reducer.prepare_for_backward([])
         for names in _plan_passes(counts, list(counts)):
             _backward_zeros(ddp, names)
@@ -63,7 +63,7 @@ def _plan_passes(counts: Mapping[str, int], order: Sequence[str]) -> list[list[s
 def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
     """Run a backward pass in which zero gradients arrive in `order`. Autograd visits the chain's last link first."""
     params = parameters(ddp)
-    sparse = _sparse(ddp)
+    sparse = _sparse_parameter_ids(ddp)
     with torch.enable_grad():
         chain = torch.zeros((), requires_grad=True)
         for name in reversed(order):
@@ -90,14 +90,14 @@ class _ZeroGradient(torch.autograd.Function):
         return torch.sparse_coo_tensor(no_indices, no_values, parameter.shape, check_invariants=False), gradient, None
 
 
-def _sparse(ddp: DistributedDataParallel) -> set[int]:
+def _sparse_parameter_ids(ddp: DistributedDataParallel) -> set[int]:
     """Return the ids of the parameters for which the reducer expects sparse gradients."""
     kinds = (nn.Embedding, nn.EmbeddingBag)
     return {id(module.weight) for module in ddp.module.modules() if isinstance(module, kinds) and module.sparse}
 
 
 @contextlib.contextmanager
-def _suspend_hooks(params: Iterable[nn.Parameter]) -> Iterator[None]:
+def _without_gradients_and_hooks(params: Iterable[nn.Parameter]) -> Iterator[None]:
     """Temporarily remove the gradients and user hooks from the parameters."""
     gradients: list[tuple[nn.Parameter, torch.Tensor | None]] = []
     tables_and_copies: list[tuple[Any, dict[Any, Any]]] = []

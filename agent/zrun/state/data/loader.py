@@ -121,7 +121,7 @@ class Loader:
         self._plans: Plans | None = None
         """During `_read_by_index`, the DataLoader's batch sampler. It keeps each plan until the batch has arrived."""
         self._is_iterating = False
-        self._cached_index: BatchIndex | None = None
+        self._cached_batch_index: BatchIndex | None = None
         self._sampler_progress = SamplerProgress()
         """Used only with the user's sampler."""
         self.digest = 0
@@ -138,7 +138,7 @@ class Loader:
         self._rank_and_world = (rank, world_size)
         if self._seed is None:
             self._seed = seed
-        self._cached_index = None
+        self._cached_batch_index = None
         self._sampler_progress.planned_indices = {}
         if self._sampler is not None:
             self._sampler_progress.state = SamplerState(self._sampler, self.dataset)
@@ -272,7 +272,8 @@ class Loader:
             if self._sampler is not None:
                 self._sampler_progress.planned_indices[ordinal] = indices
             batch_id = batches.make_batch_id(span.epoch, ordinal, indices)
-            if not (self._quarantined and batch_id.is_in(self._quarantined)):
+            is_quarantined = self._quarantined and batch_id.is_in(self._quarantined)
+            if not is_quarantined:
                 break
             skipped.append(batch_id)
 
@@ -306,11 +307,11 @@ class Loader:
 
     def _batch_index(self) -> BatchIndex:
         """Return the table that maps an ordinal to its epoch, its samples and its id. It is built on first use."""
-        if self._cached_index is None:
-            self._cached_index = self._build_index()
-        return self._cached_index
+        if self._cached_batch_index is None:
+            self._cached_batch_index = self._build_batch_index()
+        return self._cached_batch_index
 
-    def _build_index(self) -> BatchIndex:
+    def _build_batch_index(self) -> BatchIndex:
         # `order` supplies each epoch's order of indices. Without it, BatchIndex computes that from `facts` below.
         order: Epochs | None = None
         shards: list[int] = []
@@ -346,13 +347,13 @@ class Loader:
 
         For a stream, they are positions in the epoch.
         """
-        return self._current_index().indices(ordinal)
+        return self._updated_batch_index().indices(ordinal)
 
     def batch_id(self, ordinal: int) -> BatchId:
         """Return the id of global batch `ordinal` (from 1), which is the same at any world size."""
-        return self._current_index().name(ordinal)
+        return self._updated_batch_index().name(ordinal)
 
-    def _current_index(self) -> BatchIndex:
+    def _updated_batch_index(self) -> BatchIndex:
         """Return the BatchIndex, updated with a stream's known epoch lengths."""
         return BatchIndex(self.facts()) if self._kind == "stream" else self._batch_index()
 
@@ -366,7 +367,7 @@ class Loader:
     def cursor(self, done: int | None = None) -> DataCursor:
         """Return the position to checkpoint: after batch `done`, or by default the current one."""
         done = self._ordinal_done if done is None else done
-        next_span = self._current_index().span(done + 1)
+        next_span = self._updated_batch_index().span(done + 1)
         return {
             "ordinal": done,
             "epoch": next_span.epoch,

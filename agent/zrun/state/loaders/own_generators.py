@@ -15,7 +15,15 @@ from zrun.state.data import generators, worker_generators
 from zrun.watch.objects.global_states import current_states
 from zrun.watch.rank.context import current_rank
 
-_LINKS: Final = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "collate_fn", "data_collator", "dataset")
+_SEARCHED_ATTRIBUTES: Final = (
+    "base_dataloader",
+    "batch_sampler",
+    "sampler",
+    "_sampler",
+    "collate_fn",
+    "data_collator",
+    "dataset",
+)
 """The attributes through which the search for a loader's own generators goes."""
 Places = dict[str, tuple[Any, str]]
 """The owner and attribute of each of a loader's own generators, by path."""
@@ -30,12 +38,12 @@ class GeneratorRecord:
     def __init__(self, places: Places, saved: dict[str, Any] | None = None) -> None:
         self._saved = saved
         if saved is None:
-            self._states = current_states()
-            self._own = own_states(places)
+            self._global_states = current_states()
+            self._own_states = own_states(places)
 
     def saved(self) -> dict[str, Any]:
         if self._saved is None:
-            self._saved = {"global": rng.capture(devices=False, states=self._states), "own": self._own}
+            self._saved = {"global": rng.capture(devices=False, states=self._global_states), "own": self._own_states}
         return self._saved
 
     def apply(self, places: Places) -> None:
@@ -55,7 +63,7 @@ def find_places(loader: Any) -> Places:
             is_created_late = value is None and name == "generator"
             if is_created_late or _generator_state(value) is not None:
                 places[f"{path}.{name}"] = owner, name
-            elif name in _LINKS and id(value) not in seen:
+            elif name in _SEARCHED_ATTRIBUTES and id(value) not in seen:
                 seen.add(id(value))
                 owners.append((f"{path}.{name}", value))
             elif name == "loaders" and isinstance(value, list):

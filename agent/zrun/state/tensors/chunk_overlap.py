@@ -18,11 +18,11 @@ def find_overlap(chunk: Chunk, shard: Shard) -> Bounds | None:
     if 0 in chunk.shape:
         return None
     shared: Bounds = []
-    for start, size, shard_start, length in zip(
+    for chunk_start, chunk_size, shard_start, shard_size in zip(
         chunk.offsets, chunk.shape, shard.offsets, shard.local.shape, strict=True
     ):
-        begin = max(start, shard_start)
-        end = min(start + size, shard_start + length)
+        begin = max(chunk_start, shard_start)
+        end = min(chunk_start + chunk_size, shard_start + shard_size)
         if begin >= end:
             return None
         shared.append((begin, end))
@@ -39,15 +39,15 @@ def part_of_shard(shard: Shard, overlap: Bounds) -> torch.Tensor:
 
 def copy_overlap(chunk: Chunk, dtype: torch.dtype, shard: Shard, overlap: Bounds, data: torch.Tensor) -> None:
     """Copy the `overlap` into the shard from `data`, which has the bytes of the whole chunk."""
-    staged = data.view(dtype).view(chunk.shape)
+    source = data.view(dtype).view(chunk.shape)
     target = shard.local.detach()
     for axis, (begin, end) in enumerate(overlap):
-        staged = staged.narrow(axis, begin - chunk.offsets[axis], end - begin)
+        source = source.narrow(axis, begin - chunk.offsets[axis], end - begin)
         target = target.narrow(axis, begin - shard.offsets[axis], end - begin)
     for axis, stride in enumerate(target.stride()):
         # After `expand`, all elements on an axis share their memory. `copy_` refuses that, so copy only the first.
         if stride == 0 and target.shape[axis] > 1:
-            staged = staged.narrow(axis, 0, 1)
+            source = source.narrow(axis, 0, 1)
             target = target.narrow(axis, 0, 1)
     with torch.no_grad():
-        target.copy_(staged)
+        target.copy_(source)

@@ -84,25 +84,25 @@ class ScriptChildren:
     def __init__(self, rank: RankContext, have_stepped: Callable[[], bool]) -> None:
         self._rank = rank
         self._have_stepped = have_stepped
-        self._next_look = 0.0
+        self._next_search_at = 0.0
         self._trainers: list[Proc] = []
         self._newest_worker: Worker | None = None
         self._warned = False
         self._trainers_found_at = 0.0
-        self._next_wait_look = 0.0
+        self._next_wait_check_at = 0.0
 
     def poll(self, at_boundary: bool) -> None:
         if at_boundary:
             return
         newest = next(iter(workers[-1:]), None)  # a slice, because the main thread may clear the list
-        is_due = time.monotonic() >= self._next_look or newest is not self._newest_worker
+        is_due = time.monotonic() >= self._next_search_at or newest is not self._newest_worker
         if not is_due:
             return
 
         self._newest_worker = newest
         earlier_trainers = self._trainers
         self._trainers = self._find_trainers()
-        self._next_look = time.monotonic() + _INTERVAL_S
+        self._next_search_at = time.monotonic() + _INTERVAL_S
 
         if self._trainers:
             self._rank.raise_flag(Flag.REPLACED)  # the watchdog then expects no progress of this process
@@ -130,8 +130,8 @@ class ScriptChildren:
         may_join = bool(env.get(env.INVITATION))
         if may_join:
             # Children may still join a group until they have taken a step, or until JOIN_S has passed.
-            is_due = self._have_stepped() or time.monotonic() >= self._trainers_found_at + JOIN_S
-            if not is_due or has_spawned_group():
+            is_too_late_to_join = self._have_stepped() or time.monotonic() >= self._trainers_found_at + JOIN_S
+            if not is_too_late_to_join or has_spawned_group():
                 return
 
         self._warned = True
@@ -140,9 +140,11 @@ class ScriptChildren:
 
     def poll_wait(self, at_boundary: bool) -> None:
         """Show whether the script is blocked on its ranks, in which case it cannot give them work."""
-        if at_boundary or time.monotonic() < self._next_wait_look or not env.get(env.INVITATION):
+        if at_boundary or time.monotonic() < self._next_wait_check_at:
             return
-        self._next_wait_look = time.monotonic() + _INTERVAL_S
+        if not env.get(env.INVITATION):  # this script's children cannot become ranks
+            return
+        self._next_wait_check_at = time.monotonic() + _INTERVAL_S
         if has_spawned_group() and awaits_rank():
             self._rank.raise_flag(Flag.AWAITS_CHILDREN)
         else:

@@ -44,7 +44,7 @@ class Host:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._command = read_description()
+        self._description = read_description()
         """The agent's description of the command. None if the job cannot host a launcher, because of its size."""
         self._rank_variables = env.select(env.FROM_LAUNCHER)
         """RANK, WORLD_SIZE and the like as zrun has set them, before they are hidden from the script."""
@@ -57,7 +57,7 @@ class Host:
 
     def prepare(self, arguments: list[str]) -> None:
         """Give the script the environment that it should see, and begin to watch for launchers."""
-        command = self._command
+        command = self._description
         with Guard("the take-over of launches", self._rank.warn):
             folder = None if command is None else self._set_up(command)
             self._new_processes = NewProcesses(self._rank, command, folder)
@@ -126,13 +126,13 @@ class Host:
     def unless_launching(self, poll: Callable[[bool], None]) -> Callable[[bool], None]:
         """Wrap a periodic check, so that it is skipped once the script starts a launcher or execs another program."""
 
-        def poll_or_rest(at_boundary: bool) -> None:
+        def poll_unless_launching(at_boundary: bool) -> None:
             expects_launch = self._new_processes is not None and self._new_processes.expects_launch
             has_launched = self._launches is not None and self._launches.is_suspended
             if not (expects_launch or has_launched or self._has_child_program):
                 poll(at_boundary)
 
-        return poll_or_rest
+        return poll_unless_launching
 
     def _execute(self, original: Callable[..., Any], /, path: Any, argv: Any, env: Any) -> Any:
         """Stand in for `os.execve`, and run the program as a child: this process must outlive the launches below it.
@@ -140,9 +140,10 @@ class Host:
         The parameter `env` has that name because the script may pass it as a keyword.
         """
         rank = self._rank
-        command = self._command
-        # A fork of the rank is not the host, so it may exec as usual. So may a rank whose `_set_up` has not succeeded.
-        if rank.is_forked_child or rank.command is None or command is None:
+        command = self._description
+        if rank.is_forked_child:  # a fork is not the host, so it may exec as usual
+            return original(path, argv, env)
+        if rank.command is None or command is None:  # `_set_up` has not succeeded, so no launch can be followed
             return original(path, argv, env)
         # The new program is a script for this same Python, which can go on as this rank.
         if reexec.wrap_command(path, argv, sys.executable) is not None:

@@ -56,7 +56,7 @@ class Preload:
     """Repeats the imports in the `record` of an earlier attempt. `pause` may sleep, to leave the CPU to a training."""
 
     def __init__(self, record: Path, pause: Callable[[], None] = lambda: None) -> None:
-        self._record = record
+        self._record_path = record
         self._gate = _ImportGate(pause)
         self._initial_modules = set(sys.modules)
         self._first_repeated: Import | None = None
@@ -72,7 +72,7 @@ class Preload:
         `left_out` names what has raised that error in earlier standbys. `same_rank` is False if the record may be
         another rank's, as on a spare node. Once `must_stop` returns True, the rest is left to the script.
         """
-        record = ImportRecord.read(self._record)
+        record = ImportRecord.read(self._record_path)
         state = ProcessState(script_dir=None)
         initial_path = [*sys.path]
         initial_finders = [*sys.meta_path]
@@ -162,7 +162,7 @@ class Preload:
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
         modules = {name: sys.modules.pop(name) for name in names}
         self._effects.remove_from_sys()
-        HiddenImports(rank, modules, self._effects, self._first_repeated, self._record, start_over).install()
+        HiddenImports(rank, modules, self._effects, self._first_repeated, self._record_path, start_over).install()
         return True
 
 

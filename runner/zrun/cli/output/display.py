@@ -56,9 +56,13 @@ class Display:
             self.shown_notices.add(key)
             self.say(f"zrun: {text}", "yellow")
 
+    def _is_passing_through(self) -> bool:
+        """Whether the ranks' output already reaches the terminal, so that showing their logs would repeat it."""
+        return self.output_passthrough is not None and self.output_passthrough.attached
+
     def show_new_lines(self) -> bool:
         """Show the ranks' new lines, and return whether there were any."""
-        if self.rank_lines is None or (self.output_passthrough is not None and self.output_passthrough.attached):
+        if self.rank_lines is None or self._is_passing_through():
             return False
         new = list(self.rank_lines.read_new_lines())
         for line in new:
@@ -76,7 +80,7 @@ class Display:
         # A partial line is an update of a progress bar, such as tqdm's. On a terminal, it is redrawn in place.
         if line.get("partial") and self.progress.show_bar(text, time.monotonic()):
             return
-        if self.data_on_stdout or (self.output_passthrough is not None and self.output_passthrough.attached):
+        if self.data_on_stdout or self._is_passing_through():
             self.say(text, style)
             return
         self.progress.clear()

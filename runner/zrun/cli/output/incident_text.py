@@ -41,17 +41,17 @@ def headline(incident: IncidentSummary) -> str:
     fault = name_fault(incident["class"]) or "incident"
     ranks_text = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
     who = "" if incident["rank"] is None else f" of {ranks_text}"
-    where = f" on node {incident['node']}" if incident["node"] else ""
+    nodes_text = f" on node {incident['node']}" if incident["node"] else ""
     if len(incident["nodes"]) > 1:
-        where = f" on nodes {format_list(incident['nodes'], 4)}"
+        nodes_text = f" on nodes {format_list(incident['nodes'], 4)}"
     # This gives "node a" instead of "node on node a".
-    if fault == "node" and where and not who:
-        where = f" {incident['node']}"
+    if fault == "node" and nodes_text and not who:
+        nodes_text = f" {incident['node']}"
     if incident["suspicion"]:
         fault = "suspected hang" if incident["open"] or incident["unresolved"] else "pause"
 
     description = " ".join(_describe_fault(incident, ranks_text).split())
-    return one_line(f"{fault}{who}{where}" + (f": {description}" if description else ""))
+    return one_line(f"{fault}{who}{nodes_text}" + (f": {description}" if description else ""))
 
 
 def _describe_fault(incident: IncidentSummary, ranks_text: str) -> str:

@@ -90,13 +90,13 @@ class Cluster(ClusterState):
         )
         if node_entry is None:
             return  # the report is stale, or comes from an earlier start of the agent
-        is_first = link.report_count == 1
+        is_new_connection = link.report_count == 1
 
         self._check_health(node_entry, report.at)
-        self._reconcile_orders(node_entry, report, is_first=is_first)
+        self._reconcile_orders(node_entry, report, is_new_connection=is_new_connection)
         self.emit_node_events(node_entry)
         self.schedule()
-        self._answer(node_entry, is_first=is_first)
+        self._answer(node_entry, is_new_connection=is_new_connection)
 
     def _check_health(self, node_entry: NodeEntry, at: float) -> None:
         """Update the node's health problem. `at` is the time on the node's clock, which may be skewed."""
@@ -106,16 +106,17 @@ class Cluster(ClusterState):
             self.log.info("node checked", node=node_entry.node, why=node_entry.health_problem or "healthy again")
             self.scheduler.mark_outdated()
 
-    def _reconcile_orders(self, node_entry: NodeEntry, report: NodeReport, *, is_first: bool) -> None:
+    def _reconcile_orders(self, node_entry: NodeEntry, report: NodeReport, *, is_new_connection: bool) -> None:
         """Compare the jobs that the node has with those that it should have."""
-        if is_first:
+        if is_new_connection:
+            # The node may still hold jobs that have finished while it was disconnected.
             for name in report.jobs.keys() - self.unfinished_jobs.keys():
                 self._release_again(name, node_entry)
 
         orders_changed = self.order_book.on_report(
             node_entry.node, node_entry.boot, report.order_serial, set(report.jobs)
         )
-        if orders_changed or is_first:
+        if orders_changed or is_new_connection:
             self.scheduler.mark_outdated()
         self._end_orphans(node_entry)
 
@@ -138,9 +139,9 @@ class Cluster(ClusterState):
                     self.log.warning("stopping orphan job", job=job, node=node_entry.node, why=orphans.WHY)
                 self.send_order(node_entry.node)
 
-    def _answer(self, node_entry: NodeEntry, *, is_first: bool) -> None:
+    def _answer(self, node_entry: NodeEntry, *, is_new_connection: bool) -> None:
         """Send the agent its order, or an acknowledgement that renews its lease."""
-        if is_first:  # an order may have been lost with the previous connection
+        if is_new_connection:  # an order may have been lost with the previous connection
             self.send_order(node_entry.node)
         elif self.order_book.owes_ack(node_entry.node, self.clock.now()):
             self.acknowledge(node_entry.node)
@@ -227,15 +228,15 @@ class Cluster(ClusterState):
 
     def _apply_allocations(self, allocations: dict[str, JobAllocation]) -> None:
         """Apply all revocations first, so that no job starts on a node that another job still considers its own."""
-        live_jobs = [
+        job_allocations = [
             (self.unfinished_jobs[name], allocation)
             for name, allocation in allocations.items()
             if name in self.unfinished_jobs
         ]
-        for job, allocation in live_jobs:
+        for job, allocation in job_allocations:
             for node in job.allocated_nodes.keys() - allocation.nodes.keys():
                 self.revoke_node(job, node)
-        for job, allocation in live_jobs:
+        for job, allocation in job_allocations:
             self._offer_nodes(job, allocation)
 
     def _offer_nodes(self, job: JobRecord, allocation: JobAllocation) -> None:

@@ -49,7 +49,7 @@ _CLIENT_DEFAULTS: Final = {
     "tcp_user_timeout": 10_000,
 }
 """Defaults for libpq, so that a request to a vanished server fails within seconds."""
-_TERMINATE_HOLDER: Final = sa.text(
+_TERMINATE_LOCK_HOLDER: Final = sa.text(
     "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND granted AND pid = :pid "
     "AND classid::bigint = :lock AND objid = hashtext(current_schema())::oid AND pid <> pg_backend_pid() "
     "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -106,7 +106,7 @@ class PostgresStore(Store):
     retryable_errors = (sa.exc.SQLAlchemyError,)
 
     def __init__(self, url: str) -> None:
-        self._url = _parsed(url)
+        self._url = _parse_url(url)
         defaults = {name: value for name, value in _CLIENT_DEFAULTS.items() if name not in self._url.query}
         self._engine = sa.create_engine(
             self._url,
@@ -117,12 +117,12 @@ class PostgresStore(Store):
         self._name = self._url.render_as_string(hide_password=True)
 
         self._connection: sa.Connection | None = None
-        self._own = Leader(secrets.token_hex(8))
+        self._own_row = Leader(secrets.token_hex(8))
         """What this store publishes once it leads."""
         self._address_and_proof = ("", "")
-        self._seen = Leader()
+        self._seen_row = Leader()
         """What it has last read as a follower."""
-        self._seen_since = 0.0
+        self._seen_row_changed_at = 0.0
 
     def try_to_lead(self) -> bool:
         """Try to become the leader. Raises SQLAlchemyError if unreachable, JournalError for another format.
@@ -136,25 +136,25 @@ class PostgresStore(Store):
         """
         with contextlib.ExitStack() as cleanup:
             connection, pid = self._connect(cleanup)
-            leader = _read(connection)
+            leader = _read_leader_row(connection)
             expired = self._has_expired(leader)
             if expired:
-                connection.execute(_TERMINATE_HOLDER, {"pid": leader.pid})
-            elif not leader.pid and leader.who not in {"", self._own.who}:
+                connection.execute(_TERMINATE_LOCK_HOLDER, {"pid": leader.pid})
+            elif not leader.pid and leader.who not in {"", self._own_row.who}:
                 # Another coordinator leads from behind a pooler, and its heartbeat has not timed out.
                 return False
-            if not _try_lock(connection, pid):
+            if not _try_advisory_lock(connection, pid):
                 return False
 
             existing_tables = filter(sa.inspect(connection).has_table, TABLES)
             # Create the missing tables, and check the journal's format.
             prepare(_TextConnection(connection), self._name, existing_tables, _TYPES)
-            if _lock_row(connection) != leader:
+            if _lock_leader_row(connection) != leader:
                 # Another coordinator has written the row since we read it.
                 return False
 
-            self._own = replace(self._own, pid=pid)
-            _publish(connection, self._own)
+            self._own_row = replace(self._own_row, pid=pid)
+            _publish(connection, self._own_row)
             connection.commit()
             # We lead, so the connection stays open, and with it the session's lock.
             cleanup.pop_all()
@@ -164,7 +164,7 @@ class PostgresStore(Store):
     @property
     def leader(self) -> Leader:
         """As last seen by `try_to_lead`."""
-        return self._seen
+        return self._seen_row
 
     def set_published_address(self, address: str, proof: str) -> None:
         """Set the address and token proof to publish with the next heartbeat."""
@@ -192,9 +192,9 @@ class PostgresStore(Store):
             with contextlib.suppress(sa.exc.SQLAlchemyError):
                 # Behind a pooler, no released lock shows that we have gone. Clear the row instead, so that the follower
                 # need not wait for the heartbeat timeout.
-                if not self._own.pid:
+                if not self._own_row.pid:
                     _configure(connection, _TRANSACTION_SETTINGS, local=True)
-                    if _lock_row(connection).who == self._own.who:
+                    if _lock_leader_row(connection).who == self._own_row.who:
                         _publish(connection, Leader())
                     connection.commit()
             _disconnect(connection)
@@ -227,23 +227,23 @@ class PostgresStore(Store):
         connection = self._leader_connection()
         try:
             _configure(connection, _TRANSACTION_SETTINGS, local=True)
-            self._require_lead(_lock_row(connection))
+            self._require_lead(_lock_leader_row(connection))
             yield _TextConnection(connection)
             address, proof = self._address_and_proof
-            own = replace(self._own, beat=self._own.beat + 1, address=address, proof=proof)
+            own = replace(self._own_row, beat=self._own_row.beat + 1, address=address, proof=proof)
             _publish(connection, own)
             connection.commit()
-            self._own = own
+            self._own_row = own
         except BaseException:
             self._connection = None
             _disconnect(connection)
             raise
 
     def _require_lead(self, leader: Leader) -> None:
-        if leader.who != self._own.who:
+        if leader.who != self._own_row.who:
             raise LeadLostError(f"the coordinator at {leader.address or 'an unknown address'} is now the leader")
         # The database has gone back in time, as after a failover to a lagging replica. Appending would leave a hole.
-        if leader.beat < self._own.beat:
+        if leader.beat < self._own_row.beat:
             raise LeadLostError("the database has lost recent commits, so the journal must be replayed")
 
     def _leader_connection(self) -> sa.Connection:
@@ -252,28 +252,28 @@ class PostgresStore(Store):
             return self._connection
         with contextlib.ExitStack() as cleanup:
             connection, pid = self._connect(cleanup)
-            self._require_lead(_read(connection))
-            if not _try_lock(connection, pid):
+            self._require_lead(_read_leader_row(connection))
+            if not _try_advisory_lock(connection, pid):
                 # The holder is our own dead connection, or a coordinator that is taking over.
-                connection.execute(_TERMINATE_HOLDER, {"pid": self._own.pid})
+                connection.execute(_TERMINATE_LOCK_HOLDER, {"pid": self._own_row.pid})
                 # The journal retries after this kind of error.
                 raise sa.exc.OperationalError("the lead", None, ConnectionError("an old connection still has the lock"))
             connection.commit()
             cleanup.pop_all()
-        self._own = replace(self._own, pid=pid)
+        self._own_row = replace(self._own_row, pid=pid)
         self._connection = connection
         return connection
 
     def _has_expired(self, leader: Leader) -> bool:
         """Record the leader's row, and return whether its heartbeat has stopped."""
         now = time.monotonic()
-        if leader != self._seen:
-            self._seen = leader
-            self._seen_since = now
-        return now - self._seen_since > (FROZEN_S if leader.address else REPLAY_S)
+        if leader != self._seen_row:
+            self._seen_row = leader
+            self._seen_row_changed_at = now
+        return now - self._seen_row_changed_at > (FROZEN_S if leader.address else REPLAY_S)
 
 
-def _try_lock(connection: sa.Connection, pid: int) -> bool:
+def _try_advisory_lock(connection: sa.Connection, pid: int) -> bool:
     """Take the advisory lock for the session or, behind a pooler, only for this transaction."""
     lock = sa.func.pg_try_advisory_lock if pid else sa.func.pg_try_advisory_xact_lock
     return bool(connection.execute(sa.select(lock(*_LOCK_KEYS))).scalar())
@@ -293,12 +293,12 @@ def _publish(connection: sa.Connection, leader: Leader) -> None:
     connection.execute(_PUBLISH, {"value": json.dumps(asdict(leader))})
 
 
-def _read(connection: sa.Connection) -> Leader:
+def _read_leader_row(connection: sa.Connection) -> Leader:
     exists = sa.inspect(connection).has_table("meta")
     return _decode(connection.execute(sa.text(_LEADER_ROW)).scalar() if exists else None)
 
 
-def _lock_row(connection: sa.Connection) -> Leader:
+def _lock_leader_row(connection: sa.Connection) -> Leader:
     return _decode(connection.execute(sa.text(f"{_LEADER_ROW} FOR UPDATE")).scalar())
 
 
@@ -306,7 +306,7 @@ def _decode(value: str | None) -> Leader:
     return Leader(**json.loads(value)) if value else Leader()
 
 
-def _parsed(text: str) -> sa.URL:
+def _parse_url(text: str) -> sa.URL:
     hint = "for example postgresql://zrun@db.example/zrun; put the password in ~/.pgpass or PGPASSWORD"
     try:
         url = sa.make_url(text)

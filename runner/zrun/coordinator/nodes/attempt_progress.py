@@ -37,13 +37,15 @@ def derive_progress(
         return []
 
     summary.looked_at = now
-    done = _done_by_all(job, summary, node_entry, table, assignment)
-    if done is None:
+    completed_step = _step_completed_by_all(job, summary, node_entry, table, assignment)
+    if completed_step is None:
         return []
-    return _progress(job, summary, report, done=done, table=table, assignment=assignment, now=now)
+    return _start_and_progress_events(
+        job, summary, report, completed_step=completed_step, table=table, assignment=assignment, now=now
+    )
 
 
-def _done_by_all(
+def _step_completed_by_all(
     job: str, summary: EventSummary, node_entry: NodeEntry, table: NodeTable, assignment: Assignment
 ) -> int | None:
     """Return the newest step completed by all ranks, or None if this node's report cannot have advanced it."""
@@ -57,27 +59,34 @@ def _done_by_all(
     return table.completed_step(job, assignment.attempt, assignment.nodes)
 
 
-def _progress(
-    job: str, summary: EventSummary, report: JobReport, done: int, table: NodeTable, assignment: Assignment, now: float
+def _start_and_progress_events(
+    job: str,
+    summary: EventSummary,
+    report: JobReport,
+    completed_step: int,
+    table: NodeTable,
+    assignment: Assignment,
+    now: float,
 ) -> list[Event]:
-    """Return start and progress events. `done` is the newest step completed by all ranks."""
+    """Return the attempt's start and the step that all ranks have completed, as far as they are to be journaled now."""
     events: list[Event] = []
-    # A start that was journaled without a resumed step is journaled again if the script loads its state later on.
-    if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, done)):
+    # Each attempt's start is journaled once, and again if it lacked the resumed step and the script has loaded since.
+    if summary.started != assignment.attempt or (summary.origin_unknown and _resumed_late(report, completed_step)):
         rows = table.rows(job, assignment.attempt, assignment.nodes) or {}
         ranks = [row for node_rows in rows.values() for row in node_rows]
         started = derive_start(job, summary, ranks, table, assignment, now)
         if started:
             events.append(started)
 
-    if done and summary.verified < (assignment.attempt, done):
-        is_first = summary.verified[0] != assignment.attempt
-        if is_first or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
-            events.append(ProgressVerified(assignment.attempt, done))
+    if completed_step and summary.verified < (assignment.attempt, completed_step):
+        # To keep the journal small, only the first step, the last, and one every few seconds are written.
+        is_first_of_attempt = summary.verified[0] != assignment.attempt
+        if is_first_of_attempt or report.doing in _OVER or now - summary.verified_at >= VERIFY_EVERY_S:
+            events.append(ProgressVerified(assignment.attempt, completed_step))
     return events
 
 
-def _resumed_late(report: JobReport, done: int) -> bool:
+def _resumed_late(report: JobReport, completed_step: int) -> bool:
     """Whether a plain loop has loaded its checkpoint after some steps, and has completed the next step since."""
-    # A resumed step without a tier, such as memory or disk, means that the script has done the loading itself.
-    return bool(report.resumed_step) and not report.resumed_tier and done > (report.resumed_step or 0)
+    # A resumed step without a tier, such as memory or disk, means that the script has loaded its state itself.
+    return bool(report.resumed_step) and not report.resumed_tier and completed_step > (report.resumed_step or 0)

@@ -29,8 +29,11 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     attempt = job.state.latest_attempt
     table = cluster.node_table.nodes
     restart = job.spec.restart
-    # No evidence is needed if the ranks are gone, if there is no other node, or if the job goes by leases alone.
-    if attempt is None or attempt.down or len(attempt.assignments) == 1 or restart.fence == "lease":
+    if attempt is None or attempt.down:  # no rank is left that could be training
+        return []
+    if len(attempt.assignments) == 1:  # no other node could be the witness
+        return []
+    if restart.fence == "lease":  # the user wants a node given up as soon as its lease expires
         return []
 
     now = cluster.silence_clock.now
@@ -71,10 +74,13 @@ def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float
         return None
 
     # A death counts only if it is that of the agent that the job knows, and not of another start (`boot`) on that node.
-    died = node_entry.found_dead_at if node_entry.boot == member.boot else None
+    found_dead_at = node_entry.found_dead_at if node_entry.boot == member.boot else None
     # While an agent is stalled, its shim renews the lease, which counts as contact too.
     return Absence(
-        node, since=max(node_entry.reported_at, node_entry.lease_renewed_at), found_dead_at=died, is_declared_lost=lost
+        node,
+        since=max(node_entry.reported_at, node_entry.lease_renewed_at),
+        found_dead_at=found_dead_at,
+        is_declared_lost=lost,
     )
 
 

@@ -15,9 +15,9 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-_TEXT: Final = re.compile(r"e(\d+)-s(\d+)-([0-9a-f]{8})")
-_CONTENT_TEXT: Final = re.compile(r"b-([0-9a-f]{4})([0-9a-f]{8})")
-_ANY: Final = re.compile(r"s(\d+)")
+_SESSION_ID: Final = re.compile(r"e(\d+)-s(\d+)-([0-9a-f]{8})")
+_CONTENT_ID: Final = re.compile(r"b-([0-9a-f]{4})([0-9a-f]{8})")
+_ORDINAL_ID: Final = re.compile(r"s(\d+)")
 _NO_EPOCH: Final = 0xFFFFFFFF
 
 
@@ -51,9 +51,9 @@ class BatchId:
     @classmethod
     def parse(cls, text: str) -> "BatchId":
         """The inverse of `str`; raises ValueError for anything else."""
-        if match := _CONTENT_TEXT.fullmatch(text):
+        if match := _CONTENT_ID.fullmatch(text):
             return cls(_NO_EPOCH, int(match[1], 16) + 1, int(match[2], 16))
-        match = _TEXT.fullmatch(text)
+        match = _SESSION_ID.fullmatch(text)
         if match is None:
             raise ValueError(f"not a batch id: {text!r} (expected for example e2-s001840-7f3a9c21)")
         return cls(int(match[1]), int(match[2]), int(match[3], 16))
@@ -61,7 +61,7 @@ class BatchId:
 
 def is_content_id(batch: str) -> bool:
     """Whether the batch was only observed, so that zrun can neither skip nor replay it."""
-    return _CONTENT_TEXT.fullmatch(batch) is not None
+    return _CONTENT_ID.fullmatch(batch) is not None
 
 
 def any_batch_at(ordinal: int) -> str:
@@ -71,12 +71,12 @@ def any_batch_at(ordinal: int) -> str:
 
 def is_ordinal_id(batch: str) -> bool:
     """Whether the id has the form `s001840`. Under Trainer or Lightning, that names a whole step to skip."""
-    return _ANY.fullmatch(batch) is not None
+    return _ORDINAL_ID.fullmatch(batch) is not None
 
 
 def ordinal_of(skipped: str) -> int:
     """Return the ordinal of an entry in a list of batches to skip."""
-    match = _ANY.fullmatch(skipped)
+    match = _ORDINAL_ID.fullmatch(skipped)
     return int(match[1]) if match else BatchId.parse(skipped).ordinal
 
 

@@ -32,10 +32,10 @@ def free_port(besides: int = 0) -> int:
 
 def is_free(port: int) -> bool:
     """Whether a server could listen on the port on all addresses. Closed connections that linger do not count."""
-    return _is_free(port, socket.AF_INET) and _is_free(port, socket.AF_INET6)
+    return _is_free_in_family(port, socket.AF_INET) and _is_free_in_family(port, socket.AF_INET6)
 
 
-def _is_free(port: int, family: int) -> bool:
+def _is_free_in_family(port: int, family: int) -> bool:
     try:
         probe = socket.socket(family)
     except OSError:

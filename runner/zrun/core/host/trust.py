@@ -33,7 +33,7 @@ from zrun.core.host.private_files import open_plain
 from zrun.core.host.procfs import read_or_empty
 
 _UID_MAP: Final = Path("/proc/self/uid_map")
-_MOST_STEPS: Final = 1000
+_MAX_VISITED_PATHS: Final = 1000
 """Ends the walk along links that form a loop."""
 
 
@@ -61,7 +61,7 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
     # Visit the path, all folders above it, and whatever their links point to.
     # `is_target` tells the path itself from a folder on the way to it.
     pending = [(path.absolute(), True)]
-    for _ in range(_MOST_STEPS):
+    for _ in range(_MAX_VISITED_PATHS):
         if not pending:
             return ""
         place, is_target = pending.pop()
@@ -76,15 +76,15 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
                 continue
             return f"{place}: {error.strerror}"
 
-        leads_home = not is_target and place in folders_to_home
+        is_home_or_above = not is_target and place in folders_to_home
         # In a user namespace, a folder such as /usr has an unmapped owner, although it is root's.
-        has_excused_owner = leads_home or (not is_target and _is_unmapped(status.st_uid))
+        has_excused_owner = is_home_or_above or (not is_target and _is_unmapped(status.st_uid))
         if not has_excused_owner and not _is_own(place, status):
             return f"{place} belongs to another user"
 
         # A folder such as /tmp may be on the way to the path, although everybody can write to it.
         may_be_shared = not is_target and not exported and _is_temporary_folder(place, status)
-        if _is_open_to_others(status, trusts_group=leads_home) and not may_be_shared:
+        if _is_open_to_others(status, trusts_group=is_home_or_above) and not may_be_shared:
             return f"{place} is writable by other users"
     return f"{path} has too many links"
 

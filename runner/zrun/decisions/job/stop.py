@@ -77,17 +77,17 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     """Merge a second stop request. It can hasten the stop or turn a preemption into a stop, but never relax it."""
     what = "stop" if "stop" in {old.what, new.what} else old.what
     how = End.KILL if End.KILL in {old.how, new.how} else old.how
-    within = min(old.within_s, new.within_s)
+    allowed_s = min(old.within_s, new.within_s)
     force = old.by_force or new.by_force
-    if (what, how, within, force) == (old.what, old.how, old.within_s, old.by_force):
+    if (what, how, allowed_s, force) == (old.what, old.how, old.within_s, old.by_force):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
 
     hold_s = min(old.hold_s, new.hold_s)
     context.job.pending_stop = PendingStop(
-        what, how, within, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
+        what, how, allowed_s, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
     )
-    context.set_timer(STOP, within + GUARD_S)
+    context.set_timer(STOP, allowed_s + GUARD_S)
     context.set_reason(new.why)
 
 
@@ -104,13 +104,13 @@ def handle_time_limit(context: EventContext) -> None:
 def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
     """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
     grace = context.spec.preempt.grace_s
-    within = grace if within_s is None else max(0.0, min(within_s, grace))
+    allowed_s = grace if within_s is None else max(0.0, min(within_s, grace))
     # SIGTERM is held back for the script's next save, if that is due within half of the time that is left.
-    hold_s = script_saves.next_save_wait_s(context, within) if signal == "TERM" else 0.0
+    hold_s = script_saves.next_save_wait_s(context, allowed_s) if signal == "TERM" else 0.0
     if not context.job.has_ended:
         # The nodes may vanish at this deadline. A second preemption can only bring it forward.
-        context.job.gone_by = min(context.job.gone_by or math.inf, context.now + within)
-    request_stop(context, PendingStop("preempt", End.SAVE, within, why, signal=signal, hold_s=hold_s))
+        context.job.gone_by = min(context.job.gone_by or math.inf, context.now + allowed_s)
+    request_stop(context, PendingStop("preempt", End.SAVE, allowed_s, why, signal=signal, hold_s=hold_s))
 
 
 def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:

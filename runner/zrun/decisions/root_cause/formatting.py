@@ -163,7 +163,7 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     if not sides:
         first_suspect = min(suspicion.ranks, default=-1)
         line = suspicion.where or lines.get(first_suspect)
-        return _with_suspects_line(suspicion, first_suspect, line, calls.get(first_suspect))
+        return _with_line_of_suspect(suspicion, first_suspect, line, calls.get(first_suspect))
 
     # If a GPU has stalled, Python has run on beyond the cause. So the text says that the line is only the host's.
     subject = "the host of rank" if suspicion.on_device else "rank"
@@ -172,7 +172,7 @@ def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) ->
     return f"{suspicion.roll_call}; {separator.join(places)}"
 
 
-def _with_suspects_line(suspicion: Suspected, rank: int, line: str | None, call: str | None) -> str:
+def _with_line_of_suspect(suspicion: Suspected, rank: int, line: str | None, call: str | None) -> str:
     """Add one rank's line to the roll call: `rank 2 missing (phase step)` then ends `(phase step, at train.py:52)`."""
     text = suspicion.roll_call
     if not line or line in text:

@@ -41,23 +41,23 @@ def list_notifications(job: Job, now: float) -> Iterator[Notification]:
     """Yield notifications in chronological order. `now` is on the clock of the job's state machine."""
     timeline: list[tuple[float, Notification]] = []
     for incident in job.incidents:
-        timeline += _hang(job, incident, now)
+        timeline += _hang_notifications(job, incident, now)
     for loss in bad_losses_view(job):
         facts = {key: value for key, value in loss.items() if key not in {"text", "at_s"} and value is not None}
         key = f"bad-loss-{loss['attempt']}-{loss['step']}"
         timeline.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
     for record in job.findings.values():
-        timeline.append((record.at, _finding(job, record)))
+        timeline.append((record.at, _finding_notification(job, record)))
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
-            timeline.append((attempt.started_at, _restarted(job, previous, attempt)))
+            timeline.append((attempt.started_at, _restart_notification(job, previous, attempt)))
     if job.has_ended and job.ended_at is not None:
-        timeline.append((job.ended_at, _end(job, job.ended_at)))
+        timeline.append((job.ended_at, _end_notification(job, job.ended_at)))
 
     yield from (message for _, message in sorted(timeline, key=lambda entry: entry[0]))
 
 
-def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Notification]]:
+def _hang_notifications(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Notification]]:
     """Report a proven or long-suspected hang, and the resolution of a reported suspicion."""
     if incident.fault is not FaultClass.HANG:
         return
@@ -72,18 +72,18 @@ def _hang(job: Job, incident: Incident, now: float) -> Iterator[tuple[float, Not
     word = "may be hung" if incident.suspicion else "is hung"
     facts = {"attempt": incident.attempt, "incident": incident.number}
     text = f"{job.job} {word}: {incident.headline}"
-    yield incident.opened_at, Notification(f"hang-{incident.number}", "hang", _cut(text), facts)
+    yield incident.opened_at, Notification(f"hang-{incident.number}", "hang", _fit_length(text), facts)
     if incident.suspicion and incident.closed_at is not None:
         text = f"{job.job}: {incident.resolution}"
-        yield incident.closed_at, Notification(f"hang-{incident.number}-over", "hang", _cut(text), facts)
+        yield incident.closed_at, Notification(f"hang-{incident.number}-over", "hang", _fit_length(text), facts)
 
 
-def _finding(job: Job, record: FindingRecord) -> Notification:
+def _finding_notification(job: Job, record: FindingRecord) -> Notification:
     """Report a finding. The key omits the attempt, so one that outlasts a restart is sent only once."""
     finding = record.finding
     facts = {"attempt": record.attempt, "code": finding.code, "next": finding.hint or None}
     return Notification(
-        f"finding-{finding.key}", finding.topic, _cut(f"{job.job}: {finding.text}"), _without_none(facts)
+        f"finding-{finding.key}", finding.topic, _fit_length(f"{job.job}: {finding.text}"), _without_none(facts)
     )
 
 
@@ -95,7 +95,7 @@ def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
     return not attempt.first_step and attempt.ended_at is None and job.best_step > 0
 
 
-def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
+def _restart_notification(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
     """Report a restart once training has resumed, so that the fault's cost is known."""
     step = attempt.resumed_step
     if step is None:
@@ -119,20 +119,20 @@ def _restarted(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Not
     skipped = "".join(
         f"; {describe_skipped(entry)}" for entry in attempt.quarantined if entry not in previous.quarantined
     )
-    text = _cut(f"{job.job} restarted{origin}{why}", skipped)
+    text = _fit_length(f"{job.job} restarted{origin}{why}", skipped)
     return Notification(f"restarted-{attempt.number}", "restarted", text, _without_none(facts))
 
 
-def _end(job: Job, ended_at: float) -> Notification:
+def _end_notification(job: Job, ended_at: float) -> Notification:
     """Report the result. The key includes the time, because a resumed job ends again."""
     category = job.state.value.lower()
-    text = _cut(f"{job.job} {job.state}: {job.reason}")
+    text = _fit_length(f"{job.job} {job.state}: {job.reason}")
     facts: dict[str, Any] = {"attempt": job.attempt, "step": job.best_step or None}
     if (number := fatal_incident(job)) is not None:
         incident = incident_summary(job, job.incidents[number - 1])
         # The job's reason repeats the headline. They are split so that a long headline cannot push out the decision.
         decision = without_cause(job.reason, incident["headline"])
-        text = _cut(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
+        text = _fit_length(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
         facts |= {"where": incident["where"], "next": next_step(job)}
 
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
@@ -144,7 +144,7 @@ def _without_none(facts: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in facts.items() if value is not None}
 
 
-def _cut(text: str, ending: str = "") -> str:
+def _fit_length(text: str, ending: str = "") -> str:
     """Return `text + ending`, cut to LONGEST characters. The ending keeps up to half of that length."""
     ending = truncate(ending, LONGEST // 2)
     return truncate(text, LONGEST - len(ending)) + ending

@@ -109,7 +109,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     """
     steps: list[int] = []
     step_times: list[float] = []
-    quiet_times: list[float] = []
+    times_since_progress: list[float] = []
     idle = True
     for block in blocks:
         for row in _MOTION.iter_unpack(join_rows([block])):
@@ -122,11 +122,11 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
             steps.append(step)
             step_times.append(step_s)
 
-            quiet_s = progress_age_s
+            since_progress_s = progress_age_s
             # A collective also counts as progress, if collectives are recorded and the rank has had one.
             if flags & _RECORDER and collective_count and collective_age_s < progress_age_s:
-                quiet_s = collective_age_s
-            quiet_times.append(quiet_s + block.report_age_s)  # the row's ages are as of its report
+                since_progress_s = collective_age_s
+            times_since_progress.append(since_progress_s + block.report_age_s)  # the row's ages are as of its report
 
             is_computing = cpu >= _IDLE_CORES and not flags & _IN_COLLECTIVE  # NCCL spins while it waits
             if flags & _BUSY or is_computing:
@@ -135,7 +135,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     if not steps:
         return None
     return Motion(
-        step=max(steps), step_s=max(_finite(step_times)), since_progress_s=min(_finite(quiet_times)), idle=idle
+        step=max(steps), step_s=max(_finite(step_times)), since_progress_s=min(_finite(times_since_progress)), idle=idle
     )
 
 

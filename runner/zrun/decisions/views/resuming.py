@@ -90,7 +90,7 @@ def resume_point_view(
         surviving_step = min(mirrored_step, snapshot_step or 0)
         after_node_loss = _fallback_view(job, surviving_step or None)
 
-    is_saving = current is not None and current.protection is not None and current.protection.saver == "zrun"
+    zrun_saves = current is not None and current.protection is not None and current.protection.saver == "zrun"
     return {
         "source": point.source.value,
         "step": point.step,
@@ -100,7 +100,7 @@ def resume_point_view(
         "missing": list(point.missing),
         "obstacle": point.obstacle.value if point.obstacle else None,
         "advice": point.advice or None,
-        "zrun_saves": is_saving,
+        "zrun_saves": zrun_saves,
         "missing_mirror": missing_mirror,
         "reread_s": reread_s,
         "after_node_loss": after_node_loss,

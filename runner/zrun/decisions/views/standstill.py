@@ -78,8 +78,8 @@ class StandstillWatch:
         self.latest = ADVANCING
         """Replaced as a whole, because Prometheus reads it from another thread."""
         self._looked_at = -math.inf
-        self._position = (0, 0)
-        """The attempt and its step, first seen at `_stepped_at`."""
+        self._attempt_and_step = (0, 0)
+        """The latest that were seen. That step began at `_stepped_at`."""
         self._stepped_at = 0.0
 
     def is_due(self, now: float, nodes: int) -> bool:
@@ -95,9 +95,9 @@ class StandstillWatch:
             self.latest = Standstill(spans=previous.spans)
             return
 
-        has_new_step = (job.attempt, motion.step) != self._position
+        has_new_step = (job.attempt, motion.step) != self._attempt_and_step
         if has_new_step:
-            self._position = (job.attempt, motion.step)
+            self._attempt_and_step = (job.attempt, motion.step)
             self._stepped_at = now - motion.since_progress_s
 
         limit_s = _limit_s(motion, steps_per_s)

@@ -67,7 +67,7 @@ def _boolean(text: str) -> bool:
     return word == "true"
 
 
-def _false(text: str) -> bool:
+def _only_false(text: str) -> bool:
     """Parse a field that accepts only false, such as whether a standby initializes CUDA."""
     if _boolean(text):
         raise Wrong(f"{text} is not supported", "set it to false")
@@ -80,7 +80,7 @@ def _path(text: str) -> str:
     return text
 
 
-def _place(text: str) -> str:
+def _path_or_url(text: str) -> str:
     """A path, or the URL of an object store's prefix."""
     if reason := find_url_problem(_path(text)):
         raise Wrong(f"{quoted(text)} cannot hold checkpoints: {reason}")
@@ -124,7 +124,7 @@ def signal_name(text: str) -> str:
     return name
 
 
-def _catchable(text: str) -> str:
+def _preemption_signal(text: str) -> str:
     name = signal_name(text)
     # KILL and STOP cannot be caught. The others already mean a child's exit, Ctrl-C and the end of a suspension.
     if name in {"KILL", "STOP", "CHLD", "INT", "CONT"}:
@@ -188,7 +188,7 @@ def _memory_cadence(text: str) -> str:
 
 def _resume(text: str) -> str:
     if "/" in text:
-        return _place(text)
+        return _path_or_url(text)
     if word := find_word(text, ("never", "auto", "latest", "last", "newest", "true")):
         return "never" if word == "never" else "auto"
     hint = f"./{text} for a folder beside the job file"
@@ -229,13 +229,13 @@ def _phase(text: str) -> None:
 # MapOf takes the type of the values, the check and the schema of the keys, and what is expected.
 _STRING: Final = {"type": "string"}
 _ANY_TEXT: Final = ScalarKind("text", str, {"type": ["string", "number", "boolean"]}, verbatim=True)
-_LINE: Final = {"type": "string", "minLength": 1}
+_NONEMPTY_STRING: Final = {"type": "string", "minLength": 1}
 
 TEXT: Final = ScalarKind("text", str, _STRING, verbatim=True)
-PATH: Final = ScalarKind("a path", _path, _LINE)
-PLACE: Final = ScalarKind("a path, or a URL such as s3://bucket/runs/a", _place, _LINE)
+PATH: Final = ScalarKind("a path", _path, _NONEMPTY_STRING)
+PLACE: Final = ScalarKind("a path, or a URL such as s3://bucket/runs/a", _path_or_url, _NONEMPTY_STRING)
 BOOLEAN: Final = ScalarKind("true or false", _boolean, {"type": "boolean"}, bool)
-FALSE: Final = replace(BOOLEAN, parse=_false)
+FALSE: Final = replace(BOOLEAN, parse=_only_false)
 JOB_NAME: Final = ScalarKind(
     "letters and digits of any script, and - _ . (not first), at most 63 characters",
     _job_name,
@@ -245,7 +245,7 @@ JOB_NAME: Final = ScalarKind(
 VARIABLE: Final = ScalarKind(
     "the name of a variable", variable, {"type": "string", "pattern": "^[A-Za-z_][A-Za-z0-9_]*$"}
 )
-INTERFACE: Final = ScalarKind("a network interface such as eth0, or auto", _interface, _LINE)
+INTERFACE: Final = ScalarKind("a network interface such as eth0, or auto", _interface, _NONEMPTY_STRING)
 NODES: Final = ScalarKind(
     "a number of nodes, or MIN:MAX such as 3:4",
     units.nodes,
@@ -272,16 +272,16 @@ CADENCE: Final = ScalarKind(
     },
     _show_checkpoint_interval,
 )
-MEMORY_CADENCE: Final = ScalarKind("auto, off, N steps or a duration", _memory_cadence, _LINE)
-RESUME: Final = ScalarKind("auto, never, or a path or URL with a / in it", _resume, _LINE)
-BACKOFF: Final = ScalarKind("a duration or MIN..MAX such as 1s..60s", _backoff, _LINE, _show_backoff)
+MEMORY_CADENCE: Final = ScalarKind("auto, off, N steps or a duration", _memory_cadence, _NONEMPTY_STRING)
+RESUME: Final = ScalarKind("auto, never, or a path or URL with a / in it", _resume, _NONEMPTY_STRING)
+BACKOFF: Final = ScalarKind("a duration or MIN..MAX such as 1s..60s", _backoff, _NONEMPTY_STRING, _show_backoff)
 BUDGET: Final = or_word(number("a number of restarts", at_most=1_000_000), "unlimited")
 LIMIT: Final = or_word(duration(0.1), "auto")
-PREEMPT_SIGNAL: Final = ScalarKind("a signal such as TERM or USR1", _catchable, _LINE)
+PREEMPT_SIGNAL: Final = ScalarKind("a signal such as TERM or USR1", _preemption_signal, _NONEMPTY_STRING)
 SIGNAL: Final = ScalarKind(
     "a signal such as SEGV or KILL",
     lambda text: f"SIG{signal_name(text)}",
-    _LINE,
+    _NONEMPTY_STRING,
     lambda value: value.removeprefix("SIG"),
 )
 FAULT: Final = ScalarKind(" | ".join(FAULTS), _fault, {"enum": list(FAULTS)})
@@ -296,7 +296,9 @@ ENV: Final = MapOf(
     {"pattern": "^[A-Za-z_][A-Za-z0-9_]*$"},
     "a block of variables, for example {NCCL_DEBUG: WARN}",
 )
-PHASES: Final = MapOf(duration(0.1), _phase, _LINE, "a block of phases and durations, for example {tokenize: 1h}")
+PHASES: Final = MapOf(
+    duration(0.1), _phase, _NONEMPTY_STRING, "a block of phases and durations, for example {tokenize: 1h}"
+)
 BACKOFFS: Final = MapOf(
     BACKOFF,
     _fault,

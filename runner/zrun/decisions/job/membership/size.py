@@ -24,10 +24,16 @@ def required_nodes(job: Job) -> int | None:
     return _nodes_for_checkpoint(job) or _nodes_for_stream(job)
 
 
+def _has_fixed_size(spec: JobSpec) -> bool:
+    return spec.nodes_min >= spec.nodes_max
+
+
 def _nodes_for_stream(job: Job) -> int | None:
     """Return the number of nodes on which the ranks' own streams can resume, or None if they set no limit."""
     spec = job.spec
-    if spec is None or spec.nodes_min >= spec.nodes_max or spec.checkpoint.resume == "never":
+    if spec is None or _has_fixed_size(spec):
+        return None
+    if spec.checkpoint.resume == "never":  # the streams begin anew in each attempt
         return None
     # The ranks report in `protection.ranks` how many ranks their streams need, or 0 if any number will do.
     last_reporting = next((attempt for attempt in reversed(job.attempts) if attempt.protection is not None), None)
@@ -39,7 +45,9 @@ def _nodes_for_stream(job: Job) -> int | None:
     is_discarded = job.fresh and last_reporting.number <= job.launched_after
     # Without any save, the streams begin anew, which works at every size.
     has_position = job.script_save is not None or _find_state_step(job, node_count) > 0
-    if is_discarded or not has_position or not spec.nodes_min <= node_count <= spec.nodes_max:
+    if is_discarded or not has_position:
+        return None
+    if not spec.nodes_min <= node_count <= spec.nodes_max:  # the user has chosen another size, so waiting cannot help
         return None
     return node_count
 
@@ -48,13 +56,17 @@ def _nodes_for_checkpoint(job: Job) -> int | None:
     """Return the number of nodes on which the script's checkpoint loads, or None if the job can do without it."""
     spec = job.spec
     saved = job.script_save
+    if spec is None or _has_fixed_size(spec):
+        return None
     # `save.ranks` is the number of ranks that the checkpoint needs, or 0 if any number will do.
-    if spec is None or spec.nodes_min >= spec.nodes_max or saved is None or not saved.save.ranks:
+    if saved is None or not saved.save.ranks:
         return None
     # The checkpoint will not be loaded if the job is to roll back to a chosen step, or was since launched `--fresh`.
     is_discarded = job.rollback_step is not None or (job.fresh and saved.attempt <= job.launched_after)
-    # IGNORED means that the last restart has trained from the beginning despite this checkpoint.
-    if is_discarded or spec.checkpoint.resume == "never" or use_of_script_save(job, saved) is Use.IGNORED:
+    if is_discarded or spec.checkpoint.resume == "never":
+        return None
+    # The last restart has trained from the beginning despite this checkpoint, so the next would not load it either.
+    if use_of_script_save(job, saved) is Use.IGNORED:
         return None
 
     saving_attempt = job.find_attempt(saved.attempt)
@@ -85,12 +97,12 @@ def describe_requirement(job: Job) -> str:
     return f"the checkpoint of step {save.step} loads only on {save.ranks} ranks, and zrun has no recent state"
 
 
-def _count_nodes(spec: JobSpec, writer: AttemptRecord, ranks: int) -> int:
+def _count_nodes(spec: JobSpec, saving_attempt: AttemptRecord, ranks: int) -> int:
     """Return how many nodes give this number of ranks, or 0. A resume may have changed `nproc_per_node`."""
     # An assignment has its own `nproc` only if the nodes differ from the job's setting.
-    if not isinstance(spec.nproc_per_node, int) or any(assignment.nproc for assignment in writer.assignments):
+    if not isinstance(spec.nproc_per_node, int) or any(assignment.nproc for assignment in saving_attempt.assignments):
         # The ranks per node are automatic or vary, so only the size of the attempt that saved is known to fit.
-        return len(writer.assignments)
+        return len(saving_attempt.assignments)
     return 0 if ranks % spec.nproc_per_node else ranks // spec.nproc_per_node
 
 

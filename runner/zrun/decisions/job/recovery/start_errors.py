@@ -14,6 +14,8 @@ from zrun.decisions.root_cause.classify import root_cause_weight, short_type
 from zrun.decisions.root_cause.excerpt import raised_by_import
 from zrun.decisions.root_cause.verdict import Verdict
 
+_PHASES_BEFORE_STEPS: Final = frozenset({None, "boot", "setup"})
+"""None means that the failure names no phase."""
 _USAGE_EXIT: Final = 2
 """The exit code with which argparse refuses a command line."""
 SCRIPT_ERRORS: Final = frozenset(
@@ -37,7 +39,8 @@ def describe_start_error(job: Job, attempt: AttemptRecord, incident: Incident, v
     failure = verdict.failure
     if failure is None:
         return ""
-    if not (_never_began(job, attempt) or _failed_while_loading(job, attempt, failure)):
+    failed_at_start = _never_began(job, attempt) or _failed_while_loading(job, attempt, failure)
+    if not failed_at_start:
         return ""
 
     if _is_script_error(failure):
@@ -74,7 +77,7 @@ def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) ->
 
 def _is_script_error(failure: Failure) -> bool:
     name = short_type(failure)
-    if failure.step or name not in SCRIPT_ERRORS or failure.phase not in {None, "boot", "setup"}:
+    if failure.step or name not in SCRIPT_ERRORS or failure.phase not in _PHASES_BEFORE_STEPS:
         return False
     # A missing file counts only in the phase "boot", before the script runs. Later it may be data on storage that is
     # briefly unavailable, so a retry may succeed.
@@ -83,11 +86,13 @@ def _is_script_error(failure: Failure) -> bool:
 
 def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure: Failure) -> bool:
     """Return whether the script failed in the same way on every rank before the first step."""
-    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED} or failure.step:
+    if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED}:  # a kill, for example, need not recur
         return False
-    # A plain loop still reports the phase "setup" during step 1. So since policy V8, a failure that names a batch in
-    # its `data` counts as one in that step.
-    if failure.phase not in {None, "boot", "setup"} or (job.policy >= Policy.V8 and failure.data is not None):
+    if failure.step or failure.phase not in _PHASES_BEFORE_STEPS:
+        return False
+    # A plain loop still reports the phase "setup" during step 1. A failure whose `data` names a batch was in that step.
+    # The journal of a job from before policy V8 must replay without this rule.
+    if job.policy >= Policy.V8 and failure.data is not None:
         return False
 
     # Count only failures of the same weight: a rank that has merely lost its connection to the failed one has another.
