@@ -3,6 +3,7 @@
 import collections
 import json
 import math
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zrun.core.errors import CheckpointError
+from zrun.state.components.custom_state import CustomState
 from zrun.state.tensors.values import decode, encode
 
 
@@ -93,3 +95,14 @@ def test_what_would_need_pickle_is_refused_with_its_key(value: Any) -> None:
 def test_a_tag_of_a_newer_version_is_refused() -> None:
     with pytest.raises(CheckpointError, match="newer version"):
         decode({"~matrix": []}, no_tensor)
+
+
+def test_tensors_whose_paths_read_alike_stay_apart():
+    state = {1: torch.tensor(1), "1": torch.tensor(2), "val/loss": torch.tensor(3), "val": {"loss": torch.tensor(4)}}
+    tensors = {}
+    encoded = encode(state, "metrics", tensors)
+    assert decode(encoded, tensors.__getitem__) == state
+
+    shards = []
+    CustomState("metrics", SimpleNamespace(state_dict=lambda: state)).save({}, shards, {})
+    assert len({shard.key for shard in shards}) == 4

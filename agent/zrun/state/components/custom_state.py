@@ -82,23 +82,26 @@ class CustomState:
         except Exception as error:  # the standard state is still worth saving
             return [f"state_dict() of {self._name} raised {type(error).__name__}: {message_of(error)}"]
 
+        # `encode` returns JSON with a unique name in the place of each tensor, and adds those tensors to this dict.
+        tensors: dict[str, torch.Tensor] = {}
         problems = []
         for entry, value in state.items():
             if entry in self._standard:
                 continue
-            # `encode` returns JSON with a name in the place of each tensor, and adds those tensors to this dict.
-            tensors: dict[str, torch.Tensor] = {}
+            count_before = len(tensors)
             try:
                 entries.append([encode(entry, self.key), encode(value, f"{self.key}/{entry}", tensors)])
             except CheckpointError as error:
                 # The user knows the owner's name, but not the prefix "custom/".
                 problems.append(str(error).replace(self.key, self._name, 1))
-                continue
-            for name, tensor in tensors.items():
-                if (saved_name := known.get(_location(tensor))) is not None:
-                    references[name] = saved_name
-                else:
-                    shards.append(make_shard(name, tensor, Replication.OWN))
+                while len(tensors) > count_before:  # the entry is left out, and so are its tensors
+                    tensors.popitem()
+
+        for name, tensor in tensors.items():
+            if (saved_name := known.get(_location(tensor))) is not None:
+                references[name] = saved_name
+            else:
+                shards.append(make_shard(name, tensor, Replication.OWN))
         return problems
 
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:

@@ -36,8 +36,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
     if value is None or kind in _AS_IS:
         return value
     if kind is torch.Tensor and tensors is not None:  # most of an optimizer's values
-        tensors[where] = value
-        return {"~tensor": where}
+        return _add_tensor(value, where, tensors)
     if kind is str:
         # This replaces the job's declared secrets with references, which `reveal_in_state` resolves.
         return hide_in_state(value)
@@ -56,8 +55,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
             raise CheckpointError(f"{where} is uninitialized", hint="run one forward pass before the Session")
         if is_wrapper(value):
             return _encode_wrapper(value, where, tensors)
-        tensors[where] = value
-        return {"~tensor": where}
+        return _add_tensor(value, where, tensors)
 
     tagged = _encode_other(value, where, tensors)
     if tagged is None:
@@ -66,6 +64,14 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
             hint="keep numbers, strings, lists, dicts or tensors in the state, or give the object a state_dict()",
         )
     return tagged
+
+
+def _add_tensor(tensor: torch.Tensor, name: str, tensors: dict[str, torch.Tensor]) -> dict[str, str]:
+    # Two paths can read alike, as in {"val/loss": a, "val": {"loss": b}}. The later tensor then gets a longer name.
+    while name in tensors:
+        name += "~"
+    tensors[name] = tensor
+    return {"~tensor": name}
 
 
 def _encode_all(values: Iterable[Any], where: str, tensors: dict[str, torch.Tensor] | None) -> list[Any]:
