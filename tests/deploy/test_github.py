@@ -2,6 +2,8 @@
 
 import json
 import re
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -22,7 +24,8 @@ def test_the_workflow_runs_the_readmes_full_tests_and_a_story_of_each_framework_
     assert set(extras.split(",")) <= declared.keys()
     stories = re.findall(r"'tests/(.*?)'", frameworks)
     assert [re.findall(r"\[(\w+)-", story) for story in stories] == [["trainer"], ["lightning"]]
-    assert set(stories) <= set(tomllib.loads((ROOT / "tests/claims.toml").read_text()).values())
+    collect = [sys.executable, "-m", "pytest", "--collect-only", "-q", *(f"tests/{story}" for story in stories)]
+    assert "2 tests collected" in subprocess.check_output(collect, cwd=ROOT, text=True)
     (variable,) = job["env"]
     assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
 

@@ -120,7 +120,7 @@ def test_a_state_that_gave_way_counts_again_once_the_scripts_option_is_given_up(
 @each_archive("no-optimizer")
 @pytest.mark.parametrize(("file", "may_have_resumed"), [("progress.json", True), ("expected.json", False)])
 def test_a_file_of_an_uncounted_training_is_recognized(ledger, file, may_have_resumed):
-    before_training = MagicMock(step=0, **{"protection.has_early_passes": False})
+    before_training = MagicMock(step=0, **{"protection_reporter.has_early_passes": False})
     with patch("zrun.restart.script_saves.recording.uncounted_saves.training_of", return_value=before_training):
         saves = UncountedSaves(MagicMock(), ledger, ledger.read_earlier_attempts())
     saves.on_event(FileEvent(Operation.READ, file))

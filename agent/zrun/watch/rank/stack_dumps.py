@@ -108,7 +108,7 @@ def serve_in_worker() -> None:
 
 def _file_in_memory() -> int:
     """Return the descriptor of an anonymous file, which shows in /proc/PID/fd with "memfd:zrun-stacks" in its name."""
-    # libc is called directly, because conda's Python lacks `os.memfd_create`.
+    # libc is called directly, because the os module of conda's Python lacks this function.
     create = getattr(ctypes.CDLL(None), "memfd_create", None)
     if create is not None and (created := int(create(_WORKER_NAME.encode(), _MFD_CLOEXEC))) >= 0:
         return created
