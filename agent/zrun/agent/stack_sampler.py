@@ -66,13 +66,14 @@ class StackSampler:
         if not self._spec.watchdog.enabled or self._is_busy:
             return
 
-        beats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
-        # The list stays empty unless every rank is still before its first step.
+        heartbeats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
+        # The list stays empty unless every rank has a heartbeat and is still before its first step. A script that has
+        # spawned its own ranks is expected to stand idle while they train.
         starting_ranks = []
-        if not has_spawned_group and len(beats) == len(living) and all(map(is_before_steps, beats)):
+        if not has_spawned_group and len(heartbeats) == len(living) and all(map(is_before_steps, heartbeats)):
             working = self._watched().working_ranks()
             starting_ranks = [
-                StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in beats
+                StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in heartbeats
             ]
 
         if idle := self.idle_start.look(starting_ranks, time.monotonic()):

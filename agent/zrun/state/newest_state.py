@@ -59,6 +59,7 @@ class NewestState:
             return None
         starts_elsewhere = self.fresh or resume != "auto"
         if not starts_elsewhere:
+            # A preview discards the snapshots' warnings, which are left to `restore`.
             snapshots = SnapshotRestorer(self._consensus, self._job, lambda _: None, self._gathered)
             if (progress := snapshots.preview(self.directory)) is not None:
                 return progress
@@ -92,6 +93,7 @@ class NewestState:
             ignore_other_jobs=self.starts_elsewhere,
             committed=None if self.starts_elsewhere else self._committed,
         )
+        # A failed load has overwritten some tensors, so the script cannot even start from its initial weights.
         if result.progress is None and snapshots.has_modified_state:
             raise CheckpointError(
                 f"a snapshot was only partly loaded, and {self.directory} has no checkpoint to fall back to",
@@ -99,6 +101,7 @@ class NewestState:
                 code=ErrorCode.CHECKPOINT_UNUSABLE,
             )
 
+        # Only this directory is pruned, so a checkpoint from elsewhere needs no protection.
         if result.path is not None and result.path.parent == self.directory and result.progress is not None:
             self.resumed_step = result.progress.step
         return replace(result, seconds=time.monotonic() - started)

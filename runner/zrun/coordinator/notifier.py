@@ -38,14 +38,14 @@ class Notifier:
     """Sends one message at a time to each URL of a job, so that they arrive in order.
 
     There is no queue. Each poll derives all of a job's messages from its state, and starts the first unsent one on each
-    free *lane*, which is a job and one of its URLs. A URL is a secret, and goes by that secret's name.
+    free *lane*, which is a job and one of its URLs. A URL is a secret, so only its name appears in keys and records.
     """
 
     def __init__(self, cluster: Cluster, deliver_to: Deliver = deliver) -> None:
         self._cluster = cluster
         self._deliver = deliver_to
         self._sent: dict[str, set[tuple[str, str]]] = {}
-        """By job: (key of a message, name of the secret with the address)."""
+        """By job: the (message key, secret name) of each delivery that has begun, whatever its outcome."""
         self._in_flight: dict[tuple[str, str], asyncio.Task[None]] = {}
         """The delivery that is under way on each lane, by (job, name of the secret)."""
         self._finished_jobs: dict[str, float | None] = {}
@@ -87,7 +87,7 @@ class Notifier:
 
     def _poll_job(self, job: JobRecord) -> None:
         messages = list_notifications(job.state, self._cluster.clock.now())
-        if notifying_job(job):
+        if notifying_job(job):  # the outer job sends them
             self._launch_messages.append(job, messages)
             return
 
@@ -106,7 +106,8 @@ class Notifier:
                 has_unsent = True
                 lane = (job.id, secret_name)
                 url = job.environment.secrets.get(secret_name)
-                if url is not None and lane not in self._in_flight:  # a missing URL is supplied by a resume
+                # A restarted coordinator may lack the secret. The message then waits until a resume supplies it.
+                if url is not None and lane not in self._in_flight:
                     sent.add((message.key, secret_name))
                     self._in_flight[lane] = asyncio.create_task(self._send(job, message, secret_name, url))
 
@@ -119,7 +120,7 @@ class Notifier:
             outcome = await self._deliver(url, build_body(message.on, job.redactor.text(message.text), facts))
             self._record(job, message, secret_name, outcome)
         except asyncio.CancelledError:
-            if self._is_last_coordinator:
+            if self._is_last_coordinator:  # otherwise the next one finds no record, and sends it again
                 self._record(
                     job,
                     message,

@@ -5,7 +5,7 @@ originals.py writes it, and undo.py reads it. It has nothing to do with the coor
 A *drill* runs the user's job several times, and each run must find the same files. Each line is a JSON object with one
 of these sets of keys:
 
-    path, was, folder_time   a name is about to change; if its file was kept, `place` and `inode` are added
+    path, was, folder_time   a path is about to be created, removed or replaced; a kept file adds `place` and `inode`
     path, content, inode     a file is about to be written in place, and `content` is the path of its copy
     store                    a folder for originals is about to be made on another file system
     changed_since            the paths that someone else has changed after the drill was killed
@@ -31,7 +31,7 @@ _LIFE_SLACK_S: Final = 5.0
 
 
 class Was(StrEnum):
-    """What a name was before the run."""
+    """What was at a path before the run."""
 
     KEPT = "kept"
     """It existed, and the drill has it under another name."""
@@ -58,7 +58,6 @@ class Journal:
     def __init__(self, folder: Path) -> None:
         self.path = folder / JOURNAL
         self.originals_dir = folder / "originals"
-        """The folder that holds the original files, unless they are in one of the `stores`."""
         self.prior_states: dict[Path, Was] = {}
         """For each path that the run has created, removed or replaced: what was there before."""
         self.kept_originals: dict[Path, Kept] = {}
@@ -71,7 +70,7 @@ class Journal:
         They are restored because scripts sort their checkpoints by them.
         """
         self.stores: list[Path] = []
-        """The hidden folders that hold originals on other file systems."""
+        """The hidden folders that take the place of `originals_dir` for files on other file systems."""
         self.changed_since: set[Path] = set()
         """What someone else has changed since the drill was killed."""
         self.is_undone = False

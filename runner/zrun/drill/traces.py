@@ -4,15 +4,15 @@ A *drill* runs a job without and with faults, and compares the runs by these tra
 Each line is a JSON object, in which one key gives the kind of the line:
 
     pid        the rank has started
-    before     it is about to make an update of that step, as it counts them, from this `state`
+    before     it is about to update the weights in this step (by its own count), and has this `state`
     step       it has completed a step; see Step and zrun.formats.step_records
     losses_of  the losses of a step, as the rank counts it; they may come before or after that step's line
-    tensors    the names of the tensors of some models, and those that are `unreadable_weights`
+    tensors    the names of the tensors of some models; `unread` has those that the rank could not read
     waits      it has done the steps that the drill asks for
     ended      its Session has ended; see FinalState
 
-A step has two numbers. `step` is its place in the whole training, and `rank_counted_step` is the rank's own count. They differ if
-the script has resumed without zrun seeing it: after a checkpoint of step 20, step 21 is then counted as 1.
+A step has two numbers. `step` is its place in the whole training. `rank_counted_step` is lower if the script has
+resumed without zrun seeing it: after a checkpoint of step 20, the rank then counts step 21 as 1.
 """
 
 from dataclasses import dataclass, field
@@ -37,7 +37,6 @@ class Step:
     rank: int
     step: int
     rank_counted_step: int
-    """The rank's own number for the step. It is below `step` after a resume that zrun did not see."""
     at: float
     """When the step was completed, as Unix time."""
     session: bool
@@ -76,11 +75,9 @@ class RunTrace:
     last_completed_steps: dict[int, dict[int, int]] = field(default_factory=dict)
     """attempt -> rank -> the last step it completed."""
     first_step_by_attempt: dict[int, int] = field(default_factory=dict)
-    """attempt -> its first step."""
     tensors: dict[str, list[str]] = field(default_factory=dict)
     """The names of each model's tensors."""
     unreadable_weights: set[str] = field(default_factory=set)
-    """The names of the weights that the ranks could not read."""
     waiting_attempt: int = 0
     """The attempt in which a rank waits to be stopped."""
     uses_framework: bool = False
@@ -125,7 +122,7 @@ class RunTrace:
         left to end by itself.
         """
         if not self.steps or len(self.last_completed_steps.get(self.attempt, ())) < self.world_size:
-            return False
+            return False  # some rank has not completed any step yet
         last = self.start + count - 1
         goes_on = self.waiting_attempt == self.attempt or self.done_by_any(self.attempt) > last
         return goes_on and self.done_by_all(self.attempt) >= last
@@ -183,16 +180,16 @@ class RunTrace:
 
     def _take_step(self, line: dict[str, Any], attempt: int, rank: int) -> None:
         number = int(line["step"])
-        counted = int(line.get("counted", number))
+        rank_counted_step = int(line.get("counted", number))
         # The record shares the dictionary of losses, so it also gets those whose line comes later.
-        record = StepRecord(number, {Part.LOSSES: self._losses.setdefault((attempt, rank, counted), {})})
+        record = StepRecord(number, {Part.LOSSES: self._losses.setdefault((attempt, rank, rank_counted_step), {})})
         record.add(line["parts"])
 
         step = Step(
             attempt=attempt,
             rank=rank,
             step=number,
-            rank_counted_step=counted,
+            rank_counted_step=rank_counted_step,
             at=float(line["at"]),
             session=bool(line["session"]),
             record=record,
@@ -209,15 +206,14 @@ class RunTrace:
         """Give the steps their samples, from the records that every job keeps."""
         records = {(attempt, rank): RankRecord.read(run.batch_records(attempt), rank) for attempt, rank in self.pids}
         for step in self.steps:
-            if Part.SAMPLES not in step.record.parts:  # a Session names its batches
+            if Part.SAMPLES not in step.record.parts:  # a Session's trace has them already
                 # A record's values are stored by name. There is only one list of samples, so its name is empty.
                 step.record.add({Part.SAMPLES: {"": records[step.attempt, step.rank].used_in(step.rank_counted_step)}})
 
     def keep_first_steps(self, count: int) -> None:
-        """Forget what has followed the first `count` steps."""
         last = self.start + count - 1
         self.steps = [step for step in self.steps if step.step <= last]
-        self.final_states = [end for end in self.final_states if end.step <= last]
+        self.final_states = [final_state for final_state in self.final_states if final_state.step <= last]
 
 
 class TraceReader:

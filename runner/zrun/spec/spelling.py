@@ -31,8 +31,9 @@ def normalize(node: MappingNode, block: Block) -> MappingNode:
         # `find_word` ignores case and separators.
         field = block.by_name.get(find_word(first, block.by_name) or "")
         if field is None or (dot and not isinstance(field.kind, Block | MapOf)):
-            pairs.append((key, value))
+            pairs.append((key, value))  # invalid: an unknown field, or a dot after a plain one, as in `nodes.x`
         elif dot:
+            # For `checkpoint.every: 10m`, this is {every: 10m}.
             inner = _normalize_value(MappingNode(key.span, [(replace(key, text=rest), value)]), field.kind)
             assert isinstance(inner, MappingNode)
             dotted.append((replace(key, text=field.name), inner))
@@ -81,6 +82,7 @@ def _items(node: Node) -> list[Node]:
         return node.items
     if isinstance(node, Scalar) and not node.quoted:
         words = [word.strip() for word in node.text.split(",")]
+        # Text with inner spaces or brackets stays one item, such as the host range `node[1,3]`.
         if not any(" " in word or "[" in word for word in words):
             return [replace(node, text=word) for word in words if word]
     return [node]

@@ -55,8 +55,10 @@ class Wait(StrEnum):
     """How a stalled rank waits on purpose."""
 
     LISTENS = "listens"
+    """It is a server that waits for a connection."""
     READS_STDIN = "reads-stdin"
     POLLS = "polls"
+    """It keeps sleeping and waking up, as in a loop that waits for a file."""
 
 
 class CheckpointInfo(msgspec.Struct, frozen=True):
@@ -64,6 +66,7 @@ class CheckpointInfo(msgspec.Struct, frozen=True):
 
     step: int
     batch: str
+    """The id of that step's batch, as `zrun batches` shows it, or "" if it has none."""
     path: str
     bytes: int
     seconds: float
@@ -92,11 +95,18 @@ class ScriptSave(msgspec.Struct, frozen=True):
     is_export: bool = False
     """It holds weights, but no optimizer state."""
     lead: int | None = 0
-    """A restart prefers this save to zrun's state if it is over this many steps newer. None if that is never sure."""
+    """By how many steps this save may be newer than zrun's state, and a restart still prefer that exact state.
+
+    With 20, a state of step 100 wins over saves up to step 120. None if the choice cannot be foreseen, as in a captured
+    loop.
+    """
     ranks: int = 0
     """The only number of ranks on which it loads, or 0 if zrun knows of no such limit."""
     expendable_steps: int = 0
-    """On another number of ranks, zrun's state replaces this save if it is at most this many steps behind the save."""
+    """How many steps the job may repeat from zrun's state, if this save does not load on a new number of ranks.
+
+    It is about an hour of training: 1,800 if a step takes 2 s.
+    """
     origin: str = ""
     """A checkpoint from before this job, which the script has read before step 1."""
 
@@ -128,9 +138,10 @@ class MemoryCopy(msgspec.Struct, frozen=True):
 
 
 class Persisted(msgspec.Struct, frozen=True):
-    """The answer to `JobOrder.persist`. Journals store it.
+    """The answer to `JobOrder.persist`, the order to write the newest snapshot to disk. Journals store it.
 
-    It describes the new checkpoint, or else has an error, or neither if a checkpoint was already as new.
+    After a write, it describes the new checkpoint, with the fields of CheckpointInfo. After a failure, it has an
+    `error`. It has neither if a checkpoint was already as new as the snapshot.
     """
 
     request: int
@@ -155,7 +166,7 @@ class HeldMemory(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CommonAnswer(msgspec.Struct, frozen=True):
-    """The reply to the CommonStep with this sequence number.
+    """The reply to a CommonStep, the coordinator's proposal of a step for a stop or save, with the same `sequence`.
 
     If `agreed`, all local ranks will pause at that step. Otherwise `step` is the earliest one still possible.
     """
@@ -248,11 +259,13 @@ class JobReport(msgspec.Struct, frozen=True):
     mirrored: int = 0
     """Bytes of another node's state that this node keeps in memory."""
     memory: MemoryCopy | None = None
-    """The newest snapshot that all local ranks have completed."""
+    """The newest snapshot that all local ranks have completed. `snapshot`, below, is for a node without ranks."""
     held: HeldMemory = HeldMemory()
 
-    # The remaining fields concern various subjects.
     common: CommonAnswer | None = None
+    """The answer to a proposed step for a stop or save."""
+
+    # What the ranks have shown of the script
     measured: dict[str, Any] = {}
     """Measurements of the first steps (core/ipc/first_steps.py); empty until every rank has reported."""
     resume_risks: list[ResumeRisk] = []
@@ -265,25 +278,35 @@ class JobReport(msgspec.Struct, frozen=True):
     """The data files that the ranks of `attempt` opened for appending; once they have ended, those that grew."""
     bad_losses: list[BadLoss] = []
     """The first non-finite loss of `attempt`, and the newest one that followed a recovery."""
+
+    # The timing of the resume
     restored_at: float | None = None
     """When the last local rank had its state and could begin its first step, in Unix seconds on the node's clock."""
     restore_s: float | None = None
     """The longest time that a local rank took to restore its state; None if it was not measured."""
+
+    # The kind of script
     session: bool = False
     """The script itself uses Session."""
     unwatched: bool = False
     """A rank of `attempt` has left its work to child processes or to another program."""
+
+    # Saved state after the ranks have ended
     snapshot: MemoryCopy | None = None
-    """While the node is idle, the newest snapshot of any attempt that it may still hold a part of."""
+    """The newest snapshot that this idle node may still hold a part of. Unlike `memory`, it may be of any attempt."""
     persisted: Persisted | None = None
     disposable: list[int] = []
     """The steps of the checkpoints that are to be deleted if the job succeeds in `attempt`."""
+
+    # Where stalled ranks stand in their code
     loader_lines: dict[str, str] = {}
     """Like `source_lines`, for a busy loader worker of a rank that waits for its loader."""
     source_calls: dict[str, str] = {}
     """The library function below each of `source_lines`, if there is one."""
     sharded_modules: dict[str, dict[str, str]] = {}
     """rank -> the FSDP modules of the collectives in `standings`, by `collective_key`."""
+
+    # Evidence of slowness and leaks
     usage: NodeUsage | None = None
     """The latest sample of `attempt`."""
     findings: list[Finding] = []
@@ -292,16 +315,22 @@ class JobReport(msgspec.Struct, frozen=True):
     """The time account of each rank that has completed a step (core/ipc/time_account.py)."""
     loader: LoaderInfo | None = None
     """The slowest loader of the lowest rank that has waited for one."""
+
+    # What a restart could rely on
     protection: Protection | None = None
     """Only the node of rank 0 has it, once that rank trains."""
     missing_mirror: str = ""
     """Says why this node has no usable mirror of its neighbour's snapshots, if that has lasted."""
     mirrored_step: int = 0
     """The step with which this node's mirror would let the job outlive the loss of its neighbour, or 0."""
+
+    # Ranks that the script has started itself
     group: int = 0
     """If the rows are those of a process group that the script has started, its number in the attempt."""
     group_is_idle: bool = False
     """That group may be waiting for work, so standing still is no hang."""
+
+    # Additions to `standings`
     meetings: dict[str, MeetingPosition] = {}
     """rank -> its position in zrun's own exchanges, while it stands still."""
     previous_collectives: dict[str, list[list[int]]] = {}

@@ -83,7 +83,7 @@ class SignalRanks:
 
 @dataclass(frozen=True, slots=True)
 class AbortCommunicators:
-    """These ranks stop their scripts and abort their device communicators; whatever they do next is a consequence."""
+    """Have these ranks stop their scripts and abort their device communicators. Their later errors are secondary."""
 
     ranks: list[int]
     why: str
@@ -98,7 +98,7 @@ class KillAll:
 
 @dataclass(frozen=True, slots=True)
 class Collect:
-    """Write diagnostics for an incident, or to the attempt's directory if it is 0. Answered by CollectEnded."""
+    """Write diagnostics for `incident`, or with 0 to the attempt's directory. Answered by CollectEnded."""
 
     incident: int
     why: str

@@ -51,7 +51,7 @@ def blame_growth(failure: Failure, shortages: Shortages) -> Failure:
         failure = replace(_without_data_blame(failure), open_files_limit=limit)
     if (size := shortages.get("shm_bytes")) and _is_caused_by_shm(failure, size):
         failure = replace(_without_data_blame(failure), measurements={**failure.measurements, "shm_bytes": size})
-    if held := shortages.get("workers_bytes"):
+    if held := shortages.get("workers_bytes"):  # only a measurement, which leaves the blame as it is
         failure = replace(failure, measurements={**failure.measurements, "workers_bytes": held})
 
     suspects = map(Growth.from_dict, shortages.get("suspects", ()))
@@ -68,7 +68,7 @@ def _is_caused_by_shm(failure: Failure, shm_bytes: int) -> bool:
     """Whether a lack of space in /dev/shm explains the failure. The roomier it is, the fewer symptoms count."""
     if _is_shm_full(failure):
         symptoms = _SYMPTOMS[Resource.SHM]  # any bus error counts
-    elif shm_bytes <= _SMALL_SHM:
+    elif shm_bytes <= _SMALL_SHM:  # such as Docker's default of 64 MiB, which may have been full a moment ago
         symptoms = f"{_SHM_FULL}|{_WORKER_BUS_ERROR}"
     else:
         symptoms = _SHM_FULL

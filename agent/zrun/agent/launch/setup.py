@@ -44,11 +44,11 @@ class SetupMarkers:
             return False
         try:
             if read_own(self._setup_done) != _digest(spec.setup):
-                return True
+                return True  # the user has edited the commands since they ran
             stored = json.loads(read_own(self._environment_file)) if self._environment_file.exists() else {}
             self.remember(spec.setup, SetupEnvironment(**stored))
         except (OSError, ValueError, TypeError):
-            return True
+            return True  # the marker is missing, or a file is damaged
         return False
 
     def remember(self, text: str, environment: SetupEnvironment) -> None:
@@ -69,6 +69,7 @@ class SetupMarkers:
 
     def check_resources(self, wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path) -> None:
         """Unless the check has passed before, raise a LaunchError that lists every insufficient resource."""
+        # An empty `Resources()` means that the job asks for nothing.
         if wanted == Resources() or self._resources_done.exists():
             return
         preflight.check_resources(wanted, vitals, run_dir, shm)

@@ -186,10 +186,10 @@ class AttemptLogs:
         return [self._guard(rank, spool, operation) for spool in self._spools.get(rank, [])]
 
     def _guard(self, rank: int, target: _S, operation: Callable[[_S], _T]) -> _T | int:
-        """Return the result of `operation(target)`, or 0 after a disk error or a stall."""
+        """Return `operation(target)`. A disk error or a stall gives 0, which callers take for "nothing was done"."""
         try:
             return operation(target)
-        except StorageStalledError:  # reported once it lasts
+        except StorageStalledError:  # the output waits in the spool; a lasting stall is reported elsewhere
             return 0
         except OSError as error:  # a full disk must not end training: the rest waits in the spool
             if str(error) != self._last_error:
@@ -201,9 +201,10 @@ class AttemptLogs:
         self._steps.scan(rank, block.texts, time.monotonic())
         self.communicator_errors.scan(rank, block.texts, time.monotonic())
         for alert in block.alerts:
-            alerts = self._warnings if alert.level == "warning" else self._errors
-            texts = alert.texts[: MAX_FORWARDED_LINES - len(alerts)]
-            alerts += [
+            # An alert stands for `count` lines of one level. Those that do not fit in the queue stay only in the log.
+            queue = self._warnings if alert.level == "warning" else self._errors
+            texts = alert.texts[: MAX_FORWARDED_LINES - len(queue)]
+            queue += [
                 WarnLine(self._job, self._attempt, rank, alert.at, alert.level, text[:MAX_FORWARDED_LENGTH])
                 for text in texts
             ]

@@ -40,16 +40,16 @@ def describe(own: OwnCode, inherited: Mapping[str, str]) -> dict[str, Any]:
     `inherited` is the environment from before the script ran. The keys of the result are worded for messages.
     """
     description: dict[str, Any] = {name: _read(read) for name, read in _SETTINGS.items()}
-    now = env.snapshot()
-    # MASTER_ADDR and MASTER_PORT may differ in every attempt.
-    changed = {name for name, _ in now.items() ^ inherited.items() if not name.startswith("MASTER_")}
+    environment = env.snapshot()
+    # `^` finds what was added, changed or removed. MASTER_ADDR and MASTER_PORT may differ in every attempt.
+    changed = {name for name, _ in environment.items() ^ inherited.items() if not name.startswith("MASTER_")}
     source_texts = own.texts().values()
     for name in sorted(changed):
         # Libraries set variables too. One counts as the script's if its name is a string in the script's source.
         if any(f'"{name}"' in text or f"'{name}'" in text for text in source_texts):
             # `hide_in_state` replaces the declared secrets in a text, and leaves any other text as it is.
-            holds_secret = hide_in_state(now.get(name, "")) != now.get(name, "")
-            digest = _SECRET if holds_secret else crc32(repr(now.get(name)).encode())
+            holds_secret = hide_in_state(environment.get(name, "")) != environment.get(name, "")
+            digest = _SECRET if holds_secret else crc32(repr(environment.get(name)).encode())
             description[f"the environment variable {name}"] = digest
     return description
 

@@ -1,6 +1,6 @@
-"""Checks that the script's training loop depends on no value that is in no variable, since zrun saves only variables.
+"""Checks that every value that the script's training loop needs is in a variable, since zrun saves only variables.
 
-Python holds such values in two cases:
+Python holds values outside any variable in two cases:
 
     history.append((evaluate(), train_epoch()))   # the result of evaluate(), while the epoch trains
     with swapped_weights(model): train_epoch()    # whatever the context manager keeps until its exit
@@ -28,19 +28,21 @@ _CLOCK: Final = re.compile(r"time|perf_counter|monotonic|\bnow\b|\bEvent\b")
 def check(nest: Nest, stack: list[FrameType]) -> None:
     """Raise RefusalError if a frame inside the outermost loop holds such a value.
 
-    `stack` has the script's frames, such as [module, main, train_epoch], and a *depth* is an index into it. If the
-    epoch loop is in `main`, the check begins at depth 1.
+    `stack` has the script's frames, and a *depth* is an index into it. With the epoch loop in `main`:
+
+        depth   frame         running statement         scope that is examined
+        0       the module    main()                    none, since it is outside all loops
+        1       main          train_epoch()             the epoch loop
+        2       train_epoch   for batch in loader: ...  the whole function
     """
     outermost = nest.levels[0]
-    # The statement that each frame is running: a call in the outer frames, and the step loop in the last.
-    places = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
+    running_statements = [*nest.calls, (nest.levels[-1].source, nest.levels[-1].loop)]
     for depth in range(outermost.depth, len(stack)):
-        source, statement = places[depth]
-        # Only code inside the outermost loop matters: the loop itself in its frame, and the whole function further in.
+        source, statement = running_statements[depth]
         scope = outermost.loop if depth == outermost.depth else source.scope_of(stack[depth].f_code)
         assert scope is not None
 
-        is_in_call = depth < len(nest.calls)
+        is_in_call = depth < len(nest.calls)  # true of all frames but the step loop's
         if is_in_call and (held := _held_value(stack[depth], source, scope, statement)):
             place = syntax.describe_line(source.file, statement.lineno)
             raise RefusalError(f"{place} holds {held} while it trains; assign that to a variable first")
@@ -55,10 +57,11 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
 def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
     """Name a value that the statement has computed before its current call, and that may have changed since."""
     call_start = _current_position(frame)
-    # Of an assignment, only the right side is examined.
+    # Only an assignment's right side is examined. `total += train_epoch()` also holds the old `total`, but that value
+    # stays in its variable, and so is saved, unless the call itself assigns it.
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
     # In `total + train_epoch()`, Python holds the value of `total`. A resume may read another one if an earlier line of
-    # the scope assigns that variable, or if a function declares it global or nonlocal (`source.nonlocally_assigned_names`).
+    # the scope assigns that variable, or if a function assigns it as a global or nonlocal.
     assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
     changeable_names = (
         syntax.stored_names(node for node in assignments if node.lineno < statement.lineno)
@@ -79,7 +82,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
 
 def _current_position(frame: FrameType) -> tuple[int, int]:
     """Return the line and the column at which the frame's current expression begins, or zeros if they are unknown."""
-    # Python 3.10 has no `co_positions`.
+    # Python 3.10 has no `co_positions`. There no operand counts as computed, so a held value goes unnoticed.
     positions: Iterable[tuple[Any, ...]] = getattr(frame.f_code, "co_positions", tuple)()
     instruction = frame.f_lasti // 2  # each takes two bytes
     position = next(islice(positions, instruction, None), None)

@@ -25,11 +25,13 @@ _CHEAP_S: Final = 0.02
 
 @dataclass(slots=True)
 class Digests:
-    """Tells, by their paths, which large values training has changed. A value that has changed once stays so.
+    """Tells which large values training has changed. A value that has changed once stays so.
 
-    `begin` sees each value after the first step, and `if_unchanged` at each save. A sample is compared first, and then
-    the whole. To keep the first step short, `begin` digests whole values only for `_CHEAP_S` in all. The others get
-    their first whole digest at the first save.
+    A value goes by its `path`, the way in which the script's variables reach it. `begin` sees it after the first step,
+    and `if_unchanged` at each save. A sample is compared first, and then the whole.
+
+    To keep the first step short, `begin` digests whole values only for `_CHEAP_S` in all. The others get their first
+    whole digest at the first save, so until then only their sample can show a change.
     """
 
     changed: set[str] = field(default_factory=set)
@@ -55,9 +57,9 @@ class Digests:
     def if_unchanged(self, path: str, value: Any) -> str | None:
         """Return the digest of an unchanged value. Otherwise add its path to `changed`, and return None."""
         if path not in self.changed and self._sample_digests.get(path) == _digest_sample(value):
-            whole = bulk.digest(value)
-            if self._whole_digests.setdefault(path, whole) == whole:
-                return whole
+            whole_digest = bulk.digest(value)
+            if self._whole_digests.setdefault(path, whole_digest) == whole_digest:
+                return whole_digest
         self.changed.add(path)
         return None
 
@@ -73,6 +75,7 @@ def _time_first_items(value: Any) -> float:
 
 
 def _digest_sample(value: Any) -> int:
+    """Return a checksum of some items. The length is added, so that an appended item changes it too."""
     if isinstance(value, torch.Tensor):
         return digests.checksum(digests.sample_of(value)) + value.numel()
     if isinstance(value, (list, tuple, str, bytes)):

@@ -102,6 +102,7 @@ class LoopState:
             "json": log_history.to_json({"state": state, "callbacks": exported}),
             "history": encoded_blocks,
             "counters": counters,
+            # In transformers 4, only `follow_loss` has seen the tensor.
             "loss": vars(trainer).get("_tr_loss", self._loss),
         }
 
@@ -128,7 +129,8 @@ class LoopState:
         state["log_history"] = history
         if history and "train_runtime" in history[-1]:
             history.pop()  # the summary of a finished training, which is logged again
-            if "history" not in saved:  # earlier releases saved a total that includes the running loss
+            # Earlier releases, whose saves have no "history", had already added the running loss to the total here.
+            if "history" not in saved:
                 self._restored_loss = None
 
         # Keep the entries of any callbacks that the script has added since the save.
@@ -149,7 +151,8 @@ class LoopState:
 def _load_exported(callback: Any, exported: Any) -> None:
     """Load an exported state into the existing callback.
 
-    Trainer would build a new callback from `args`. The script may still refer to this one.
+    Trainer would build a new callback from `args`, but the script may still refer to this one. So an argument that
+    differs is set as the attribute of the same name.
     """
     if isinstance(exported, dict):
         arguments = _arguments_in(callback.state())

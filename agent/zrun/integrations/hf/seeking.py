@@ -50,8 +50,9 @@ class BatchSeek:
         self._awaited_function: str | None = None
         """Detects a subclass that has replaced Trainer's loop.
 
-        Step 1 sets it to a function that the standard loop calls before its first read, and that call clears it. So if
-        it is still set in step 3, the loop is a custom one.
+        Stage 1 sets it to the name of a function that the standard loop calls before its first read, such as
+        "skip_first_batches". zrun's stand-in for that function clears it. If it is still set in stage 3, the loop is a
+        custom one.
         """
 
     # 1. Before the training, in a resume from zrun's state
@@ -64,17 +65,18 @@ class BatchSeek:
     def prepare_from_state(self, saved: Saved) -> None:
         """Take the skipping over from Trainer, if the saved position applies. Call once the reader is restored."""
         position = self._position
-        batches = saved.position["batches"]
+        saved_batches = saved.position["batches"]
         if self._resizer.is_resized:
-            batches = self._resizer.position.batches
-            self._move_reader(batches)
+            saved_batches = self._resizer.position.batches
+            self._move_reader(saved_batches)
         # Until Trainer enters the resumed epoch, `position.epoch` is the one before it.
         resumed_epoch = position.epoch + 1
         position.reader.prepare(resumed_epoch)  # restores the loader's workers, datasets and own generators
 
-        # The saved position `fits_current_batches` if the data is batched as before, or if the Resizer could convert it.
-        # Trainer's count is in whole steps, so it exceeds the saved one if a stream has ended in the middle of a step.
-        if position.fits_current_batches(saved) and 0 < batches <= position.batches_to_skip:
+        # zrun skips if the data is batched as before (or the Resizer has converted the position), the save lies inside
+        # an epoch, and Trainer wants to skip at least as far. Trainer counts in whole steps, so it wants more if a
+        # stream has ended in the middle of a step. With `ignore_data_skip`, it wants to skip nothing.
+        if position.fits_current_batches(saved) and 0 < saved_batches <= position.batches_to_skip:
             self._take_over_skipping()
         else:
             self._leave_skipping_to_trainer(saved)
@@ -143,6 +145,7 @@ class BatchSeek:
             self._position.reader.datasets.restore(kept["reader"]["datasets"], "now")
 
     def _agrees_with_trainer(self, kept: dict[str, Any], resumed_epoch: int) -> bool:
+        """Whether the kept position is where Trainer resumes. After a resize, the batch counts cannot be compared."""
         if kept["epoch"] != resumed_epoch:
             return False
         return bool(self._resizer.is_resized or kept["reader"]["batches"] == self._position.batches_to_skip)
@@ -165,7 +168,7 @@ class BatchSeek:
 
     def _skip_generators(self, *_: Any, **__: Any) -> None:
         """Stand in for `_load_rng_state`, because zrun restores the generators itself."""
-        if not self._position.batches_to_skip:
+        if not self._position.batches_to_skip:  # only then is this the awaited function
             self._awaited_function = None
 
     # 3. At the first read
@@ -195,6 +198,7 @@ class BatchSeek:
         reader.forget()
         reader.batches = self._position.batches_to_skip
         reader.cursor.end_pass()
+        # From Trainer's own checkpoint, the loop resumes as it would without zrun, which needs no report.
         if target is _SeekTarget.STATE:
             self._report_unknown_place()
 

@@ -86,6 +86,7 @@ class DataPosition:
 
     def _new_reader(self) -> EpochReader:
         loaders = self.loaders
+        # The reader takes one object, so several loaders are wrapped in one.
         source = loaders[0] if len(loaders) == 1 else SimpleNamespace(loaders=loaders)
         cursor = self._reader.cursor
         cursor.end_pass()
@@ -110,7 +111,7 @@ class DataPosition:
 
     def read(self, original: Callable[[], Any]) -> Any:
         """Wrap the fetcher's `__next__`."""
-        if not self._reader.batches:
+        if not self._reader.batches:  # the epoch's first read
             with self._guard:
                 self._at_first_read = rng.capture(devices=False)
         indices: list[int] = []
@@ -141,6 +142,7 @@ class DataPosition:
     def keep_for_checkpoint(self) -> None:
         """Keep the position for the checkpoint that Lightning is about to write, if only zrun can seek to it."""
         trainer = self._trainer
+        # There is no position to keep without a stream to seek in, before the training, or at the end of an epoch.
         if not self._reader.cursor.is_used or self._fetcher is None or self._fetcher.done:
             return
         position = self.state_dict()
@@ -181,7 +183,7 @@ class DataPosition:
         batches_done = 0
         if max(saved_length, loop.max_batches) < float("inf"):  # an epoch without a length begins again
             batches_done = counters.ready * loop.max_batches // saved_length
-        batches_done -= batches_done % trainer.accumulate_grad_batches
+        batches_done -= batches_done % trainer.accumulate_grad_batches  # round down to a whole step
         # Set all of Lightning's counters of the epoch's batches, from `ready` to `completed`.
         vars(counters).update(dict.fromkeys(vars(counters), batches_done))
         self._moved_to = batches_done
@@ -227,7 +229,7 @@ class DataPosition:
         with self._guard:
             position = checkpoint_positions.load(self._managed, trainer.global_step)
         if position is None or position["place"] != self._place():
-            return
+            return  # none was kept for the epoch and batch at which Lightning has resumed
         if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
             return
         self._saved = position
@@ -240,10 +242,10 @@ class DataPosition:
         Even batch 0 needs this, because Lightning has started the workers before it told the sampler the epoch.
         """
         seeder = get_seeder()
-        if seeder is None:  # the hook that can skip batches is off
+        if seeder is None:  # the hook that can skip batches is off, so the loader resumes as it would without zrun
             return
         if batches == 0 and not self.loaders[0].num_workers:
-            return
+            return  # there is nothing to skip, and no worker has begun with the wrong epoch
         with seeder.skipping(batches):
             # `iter` makes the fetcher create its loader's iterator, which here passes over the first batches unread.
             iter(self._fetcher)

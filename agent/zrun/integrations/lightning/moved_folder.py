@@ -28,18 +28,19 @@ def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, 
         return state
 
     kept_paths = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
+    # One rank makes the links for all. A remote folder, such as s3://..., has no links, so its paths stay as they are.
     new_paths: dict[str, str] = {}
     if trainer.is_global_zero and not is_remote(old_folder) and not is_remote(new_folder):
         new_paths = {path: _link(path, str(old_folder), str(new_folder)) for path in kept_paths}
     new_paths = trainer.strategy.broadcast(new_paths)
 
-    named_paths = {key: new_paths.get(state[key], state[key]) for key in _PATHS if key in state}
+    best_and_last_paths = {key: new_paths.get(state[key], state[key]) for key in _PATHS if key in state}
     scores = {new_paths.get(path, path): score for path, score in state.get("best_k_models", {}).items()}
-    return state | named_paths | {"best_k_models": scores, "dirpath": new_folder}
+    return state | best_and_last_paths | {"best_k_models": scores, "dirpath": new_folder}
 
 
 def _link(path: str, old_folder: str, new_folder: str) -> str:
-    """Return the checkpoint's path from now on. The hidden files that zrun keeps beside it come along."""
+    """Hard-link a checkpoint, and zrun's hidden files beside it. Return its new path, or the old one on an error."""
     with suppress(OSError, ValueError):
         source = Path(path)
         target = Path(new_folder) / source.relative_to(old_folder)

@@ -121,6 +121,7 @@ class FetcherReplay:
     def _ends_with_stream(self) -> bool:
         """Return whether the training lasts for a number of whole passes over the stream."""
         trainer = self._trainer
+        # Lightning writes "no limit" as -1, and the length of an epoch over an unlimited stream as infinity.
         has_step_limit = trainer.max_steps != -1 or trainer.fit_loop.max_batches != float("inf")
         has_epoch_limit = trainer.max_epochs not in (-1, _DEFAULT_EPOCHS)
         return has_epoch_limit and not has_step_limit
@@ -140,12 +141,13 @@ class FetcherReplay:
         yield from self._batches()
 
     def _load_legacy_states(self, states: dict[str, Any], batches: int) -> None:
+        """Resume from a save of release 0.5.0 or earlier: load the loaders' own states, and reread nothing."""
         has_workers = any(getattr(loader, "num_workers", 0) for loader in self._loaders)
         if batches and has_workers and not self._seeded and self._trainer.is_global_zero:
             current_rank().warn("a loader with state_dict() does not restore the random numbers that its workers draw")
 
         self._reader.cursor.load_unchecked(states["loaders"], batches + len(states["ahead"]))
-        iter(self._fetcher)
-        self._fetcher.batches[:0] = states["ahead"]
+        iter(self._fetcher)  # starts the epoch
+        self._fetcher.batches[:0] = states["ahead"]  # these were read before the save, but not trained on
         self._reader.forget()
         self._reader.batches = batches

@@ -31,6 +31,7 @@ from zrun.watch.objects import digests
 from zrun.watch.steps.training import training_of
 
 _MAX_WAITING_ENTRIES: Final = 16
+"""Beyond this, the oldest waiting entry is dropped, and never reaches the ledger."""
 _writers: dict[int, "_Writer"] = {}
 """The writer of this process. It is stored under the pid, because a fork copies this dict."""
 
@@ -68,6 +69,7 @@ def _find_writer(guard: Guard) -> "_Writer | None":
     parent = sys.modules["multiprocessing"].parent_process()
     # A rank that trains leaves a description of its training under its pid.
     training = description.read(os.getppid()) or (parent and description.read(parent.pid))
+    # The child needs the weights' shapes to recognize a save, and the rank's heartbeat to tell its step.
     if not training or not training.shapes or not Path(training.heartbeat).exists():
         return None
 
@@ -126,10 +128,10 @@ class _Writer:
     def saving(self, value: object, path: Path) -> None:
         """Follow one `torch.save`. If the ranks save weights too, a child's first files go like this:
 
-        file              the save then holds     and needs   so the ledger gets
-        model-10.pt       WEIGHTS                 both        nothing yet, because this may be an export
-        optimizer-10.pt   WEIGHTS and OPTIMIZER   both        both files
-        model-20.pt       WEIGHTS (a new save)    nothing     this file, because it continues a series
+        file              saved parts            required parts   the ledger gets
+        model-10.pt       WEIGHTS                both             nothing yet, because this may be an export
+        optimizer-10.pt   WEIGHTS, OPTIMIZER     both             both files
+        model-20.pt       WEIGHTS (a new save)   none             this file, because it continues a series
         """
         holds = file_types.contents_of(value, self._shapes)
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
@@ -157,11 +159,11 @@ class _Writer:
             file_hooks.on_audit_events(self._guard.wrap(self._audit))
 
     def _may_be_conversion(self, holds: Holds, path: Path) -> bool:
-        """Whether the process has loaded weights from a file, and this one continues neither a save nor a series."""
+        """Whether the process has loaded weights, and the file at `path` continues neither a save nor a series."""
         return self._has_loaded_weights and not self._extends_save(holds) and not is_in_series(self._ledger, path)
 
     def _may_be_export(self, holds: Holds, path: Path) -> bool:
-        """Whether the file has only weights and a new kind of name, while the ranks write checkpoints of their own."""
+        """Whether the file has only weights, while the ranks save weights too, and it continues no series."""
         return holds == Holds.WEIGHTS and ranks_save_weights(self._ledger) and not is_in_series(self._ledger, path)
 
     def _queue_file(self, value: object, holds: Holds, path: Path) -> None:
@@ -181,6 +183,7 @@ class _Writer:
             self._waiting.clear()
         self._step = step
         self._saved_parts = Holds(0)
+        # Until its first checkpoint, the child may just be preparing data. After that, its files need not wait.
         self._required_parts = Holds(0) if self._writes_checkpoints else Holds.WEIGHTS
 
     def _step_of(self, value: object) -> int:
@@ -203,6 +206,7 @@ class _Writer:
 
     def _audit(self, name: str, arguments: tuple[Any, ...]) -> None:
         """Follow a Python audit event: preserve what it destroys, and enter a rename or a removal."""
+        # While the preserver is busy, the operations are zrun's own.
         if self._preserver.is_busy or (event := event_of(name, arguments)) is None:
             return
 

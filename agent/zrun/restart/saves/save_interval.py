@@ -18,8 +18,8 @@ _MEASURED_STEPS: Final = 5
 def choose_interval(write_s: float, *, blocks: bool = False) -> float:
     """Return the interval of `checkpoint.every: auto`. `write_s` is 0 until a write has been measured.
 
-    A write may take a tenth of the time, or a hundredth if it `blocks` the training. The limits override that, except
-    that the storage always rests for as long as it has worked.
+    A write may take a tenth of the time, or a hundredth if it `blocks` the training. That interval is clamped between
+    SHORTEST_S and LONGEST_S. Even so, it is at least twice the write, so that the storage is idle half of the time.
 
     In the background, a write of 10 s gives the shortest interval, one of 60 s gives 600 s, and one of 1,000 s gives
     2,000 s.
@@ -42,7 +42,8 @@ class SaveClock:
 
     The clock runs from the moment at which training went on from the newest saved state: the beginning of a save in
     the background, or the end of one that blocks. An attempt that resumes from a snapshot inherits steps that are not
-    on disk. Until its first save, they count at the pace of its own steps.
+    on disk. Until its first save, they count at the pace of its own steps: with a snapshot of step 150, a checkpoint of
+    step 100 and steps of 2 s, that save is due 100 s earlier.
     """
 
     def __init__(self, every_s: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
@@ -56,7 +57,7 @@ class SaveClock:
         self._step_durations: deque[float] = deque(maxlen=_MEASURED_STEPS)
         self._step_ended_at: float | None = None
         self._unsaved_s = 0.0
-        """The duration of the steps since a save was last completed or skipped. Only `take_unsaved_work_warning` uses it."""
+        """The duration of the steps since a save was last completed or skipped. It serves only the warning."""
         self._warned = False
 
     def resumed(self, step: int, disk_step: int) -> None:

@@ -26,7 +26,7 @@ class Operation(Enum):
     WRITE = auto()
     """The file is created or overwritten."""
     EXTEND = auto()
-    """The file is opened only for writing, and keeps its content."""
+    """The file is opened only for writing, and keeps its content, as with the mode "a"."""
     LIST = auto()
     MAKE_FOLDER = auto()
     MOVE = auto()
@@ -46,7 +46,7 @@ class FileEvent:
     flags: int = 0
     """The flags of a call of `open`."""
     kind: Kind = Kind.OTHER
-    """The kind of the file that a WRITE or a MOVE produces."""
+    """What a WRITE or a MOVE produces, such as a file with training state."""
     state_parts: Holds | None = None
     """The parts of the training state in a written file, if zrun has seen the saved value."""
     target: Path | None = None
@@ -65,7 +65,7 @@ class FileEvent:
 
     def changes(self) -> list[tuple[Path, Kind]]:
         """Return each file or folder that is about to be written, replaced or deleted, with its new kind."""
-        if self.target is not None:
+        if self.target is not None:  # a rename, which leaves nothing at the source
             return [(self.path, Kind.OTHER), (self.target, self.kind)]
         # Removing a folder as a file, or a file as a tree, fails and changes nothing.
         removes = self.is_removal and is_folder(self.path) == (self.operation is Operation.REMOVE_TREE)
@@ -87,7 +87,7 @@ def is_the_scripts(path: str) -> bool:
 def list_own_folders() -> tuple[str, ...]:
     """Return the prefixes of the files that zrun itself writes."""
     places = list(env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR, env.CHECKPOINT_DIR)).values())
-    if drill := env.get(env.DRILL):
+    if drill := env.get(env.DRILL):  # under `zrun drill`, the ranks also write traces
         with suppress(ValueError, KeyError, TypeError):  # the bootstrap reports a malformed value
             places.append(str(Drill.from_json(drill).traces_dir))
     return tuple(f"{name}/" for place in places for name in (place, os.path.realpath(place)))
@@ -137,11 +137,12 @@ def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
 
 
 def _opening(name: str, flags: int) -> FileEvent | None:
-    if name.endswith((".py", ".pyc")):
+    if name.endswith((".py", ".pyc")):  # code, as in an import
         return None
-    # Without these two flags, the file keeps its content.
+    # Without the flags of the modes "w" and "x", the file keeps its content.
     if not flags & (os.O_TRUNC | os.O_EXCL):
         return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
+    # `open` is about to fail if the name is invalid, or if the mode "x" meets an existing file.
     if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):
         return None
     return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))

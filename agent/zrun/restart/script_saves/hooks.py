@@ -41,7 +41,7 @@ _installed: list[Tracker] = []
 
 
 def current() -> Tracker | None:
-    """Return the tracker of this process, if it is active."""
+    """Return this process's tracker, or None while it is paused or off, as under a Session or in a loader worker."""
     return _installed[0] if _installed and _installed[0].is_tracking_thread else None
 
 
@@ -56,7 +56,7 @@ def installed_tracker() -> Tracker | None:
 def install(patches: Patches, rank: RankContext) -> None:
     try:
         _install(patches, rank)
-    except UnreadableError as error:
+    except UnreadableError as error:  # the storage has failed, so it is unknown what earlier attempts have saved
         if rank.is_spawned_worker:
             raise
         # The rank cannot report an error yet, so raise it later, just before the script starts.
@@ -69,7 +69,7 @@ def _raise(error: Exception, _arguments: list[str]) -> None:
 
 def _install(patches: Patches, rank: RankContext) -> None:
     if not (folder := env.get(env.ATTEMPT_DIR)):
-        return
+        return  # no agent has started this process
     node_dir = Path(folder).parent
     ledger = Ledger(node_dir, rank.attempt, rank.rank, rank.warn)
     tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
@@ -103,8 +103,8 @@ def _remember_write(event: FileEvent) -> None:
 
 
 def _repair_earlier_output(tracker: Tracker) -> None:
-    """Clear up what a killed attempt may have left half done. `read_or_fail_attempt` and `retry` repeat a call after an I/O error."""
-    # An output folder may still be renamed.
+    """Clear up what a killed attempt may have left half done. The `reads` helpers repeat a call after an I/O error."""
+    # An output folder that zrun has renamed for the script's set-up may not have its name back yet.
     reads.read_or_fail_attempt("the job's earlier output", tracker.earlier_output_handler.restore_set_aside_folders)
     # An extra save may have left its hidden folder, and files of the script that it had moved out of the way.
     extra_saves_of(tracker.rank).take_over(tracker.entries)
@@ -187,6 +187,7 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
     replacement_error = tracker.earlier_output_handler.script_ended(error, resumption) or resumption.script_ended(error)
     if replacement_error is not None:
         return replacement_error
+    # A script that has trained has accepted both its folder and the option.
     if failure is not None and (resumption.has_taken_step or resumption.workers_have_stepped()):
         own_errors.record(tracker.ledger, failure, tracker.paused)
     return None

@@ -1,8 +1,8 @@
 """Keeps an incomplete extra save from being taken for a checkpoint, on storage that cannot rename a folder.
 
-There, a save is moved into place, or deleted, file by file, and a kill can leave a part of it. So `guarding_against_partial_save` first
-writes a manifest of its files to a hidden `scratch` folder. The next attempt calls `remove_partial` for that folder,
-which removes the save if it has only some of the listed files, and no others.
+In a mounted bucket, a save is moved into place, or deleted, file by file, and a kill can leave a part of it. So a
+manifest of its files is first written to a hidden `scratch` folder. The next attempt calls `remove_partial` for that
+folder, which removes the save if it has only some of the listed files, and no others.
 """
 
 import json
@@ -31,7 +31,7 @@ def guarding_against_partial_save(path: Path, scratch: Path, *, source: Path | N
         with suppress(OSError):
             remove_partial(scratch)
         raise
-    with suppress(OSError):  # it goes with its folder too
+    with suppress(OSError):  # a manifest that stays behind is later deleted with `scratch`
         (scratch / _MANIFEST).unlink()
 
 
@@ -57,8 +57,9 @@ def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
     """Return whether `path` has only files of the manifest's `sizes`, some of which are missing or cut off."""
     present = _sizes_of(path)
     if present == sizes or not present.keys() <= sizes.keys():
-        return False
-    # A file of another size may be the script's own, and must then stay. So it has to match the file being moved.
+        return False  # the save is complete, or someone else has added files
+    # A file of another size is either a copy that the kill has cut off, or one that the script has written since, which
+    # must stay. A deletion, which has no `source`, cuts off no files.
     differing = [name for name, size in present.items() if size != sizes[name]]
     return all(source and _is_cut_off_copy(path / name, Path(source, name)) for name in differing)
 

@@ -38,8 +38,8 @@ class Shield:
 
     The caller makes that call inside `watching`, and then calls `release`, or `undo` if a forced save has failed.
 
-    In a forced save, the Shield holds whatever is about to be overwritten, renamed or deleted. If the save fails, that
-    returns, and the new files go. If it succeeds, only what it has deleted returns.
+    In a forced save, the Shield holds whatever is about to be overwritten, renamed or deleted. If the save fails, all
+    of that is put back, and the new files are removed. If it succeeds, only what it has deleted is put back.
 
     In any other call, it holds the extra saves of a folder that the program lists, so that no rotation counts them.
     """
@@ -54,7 +54,7 @@ class Shield:
         self._held: dict[Path, Path] = {}
         """The place of each path that is held."""
         self._changed_extra_saves: set[Path] = set()
-        """The extra saves among them that someone has changed, and that zrun must not delete."""
+        """The held extra saves that someone has changed, as by adding a file. zrun must not delete these."""
         self._renamed: set[Path] = set()
         """The held paths that the program has only renamed. They are not lost, so `release` does not put them back."""
         self._created: list[Path] = []
@@ -110,6 +110,7 @@ class Shield:
                 self._created.append(path)
 
     def _is_earlier_checkpoint(self, path: Path) -> bool:
+        """Whether `path` may be a checkpoint from before this call, and is not held yet."""
         is_held_or_new = any(map(path.is_relative_to, (*self._held, *self._created)))
         if is_held_or_new or not os.path.lexists(path):
             return False
@@ -118,7 +119,7 @@ class Shield:
     def _hold(self, path: Path, means: kept_files.Means) -> None:
         """Move or link `path` to the run directory, or else to a hidden folder nearby.
 
-        A path that cannot be held goes unprotected.
+        If neither works, as on a full disk, the program goes ahead, and what it deletes there is lost.
         """
         name = hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
         folders = (
@@ -132,7 +133,7 @@ class Shield:
             except FileExistsError:
                 return  # another rank holds it
             except OSError:
-                continue
+                continue  # try the other folder
 
             place = folder / path.name
             # A program may list its folder after every step, which hides the same extra saves each time. One entry

@@ -43,8 +43,7 @@ class _GuardedWork(NamedTuple):
 def judge_marker(owner: Any, attribute: str, source: MethodSource, effects: Effects) -> Verdict:
     """Decide about a plain attribute whose saved value differs from the one that the new process has.
 
-    Pass a new `effects`. It is given the work that the attribute guards, and then tells whether that work changes what
-    zrun saves (`changes_saved_state`), what a restart loses (`changes_process_state`), or something that it cannot tell (`has_unknown_effect`).
+    Pass a new `effects`. It collects the work that the attribute guards, and then tells what that work changes.
     """
     methods = source.methods_mentioning(type(owner), attribute)
 

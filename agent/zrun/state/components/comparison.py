@@ -4,8 +4,7 @@ Each rank sends rank 0 what it knows of its own shards. There a `Judge` (zrun.st
 each rank gets back only what concerns it.
 
 A *part* is the state of one rank. In a running job, each process holds one part, so all the lists "for each part"
-below have one item. `Parts` carries the messages: `collect` gathers on rank 0, and `compute_and_scatter` calls a function on rank 0
-and scatters its result.
+below have one item. `Parts` carries the messages to and from rank 0.
 
 A *unit* is a set of a part's shards that are distributed alike, such as the weights that DDP replicates. They are
 compared together to keep the messages small.
@@ -41,7 +40,7 @@ def compare_parts(
     """
     # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
     patterns, places = _collect(parts, shards)
-    # `judge()` creates the Judge at its first call. That is inside `compute_and_scatter`, which passes an error on to all ranks.
+    # The Judge is created lazily, inside `compute_and_scatter`, so that all ranks get an error that it raises.
     judge = cache(partial(Judge, patterns, places))
     unit_numbers = parts.compute_and_scatter(lambda: judge().units)
     own_parts = [_Part(part_shards, numbers) for part_shards, numbers in zip(shards, unit_numbers, strict=True)]
@@ -52,10 +51,10 @@ def compare_parts(
 
     # Round 2: one digest for each shared unit shows the units that differ between parts.
     summaries = parts.collect([part.summaries(units) for part, units in zip(own_parts, shared_units, strict=True)])
-    disputed_units = parts.compute_and_scatter(lambda: judge().find_differing_units(summaries))
+    differing_units = parts.compute_and_scatter(lambda: judge().find_differing_units(summaries))
 
-    # Round 3: one digest for each shard of those units gives the verdicts, on who holds equal content.
-    details = parts.collect([part.details(units) for part, units in zip(own_parts, disputed_units, strict=True)])
+    # Round 3: one digest for each shard of those units. A shard's *verdict* then says which parts hold equal content.
+    details = parts.collect([part.details(units) for part, units in zip(own_parts, differing_units, strict=True)])
     answers = parts.compute_and_scatter(lambda: judge().verdicts(details))
     return [
         assign_writers(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
@@ -94,16 +93,16 @@ class _Part:
 
 
 def stored_as(shard: ShardMetadata, name: str) -> ShardMetadata | None:
-    """A shard that is written under `name`, as the catalog lists it. None for an empty part of a tensor."""
+    """Return the catalog's entry for a shard that is written under `name`, or None if it has nothing to store."""
     # A tensor of 2 rows on 4 ranks leaves two of them with nothing to store. A tensor that is empty as a whole is kept.
     if 0 in shard.local and 0 not in shard.shape:
         return None
-    # A shard gets another name if it is stored separately for its rank.
+    # `name` differs if the shard is stored separately for its rank, as in `running_mean#rank-3`.
     return shard._replace(tag="" if name == shard.name else PER_RANK)
 
 
 def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> Callable[[], Catalog]:
-    """Send rank 0 the list of stored shards. Collective.
+    """Send rank 0 the stored shards, for the checkpoint's *catalog* of which rank stores what. Collective.
 
     On rank 0, call the result to build the catalog. That may raise CheckpointError.
     """
@@ -111,7 +110,7 @@ def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> 
 
 
 def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
-    """Send rank 0 the shards' metadata in two halves: names and whole shapes, and then each part's offsets."""
+    """Send rank 0 each part's *pattern* (names, dtypes and whole shapes) and *places* (offsets and local shapes)."""
     condensed = [condense(part_shards) for part_shards in shards]
     return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
 

@@ -25,6 +25,7 @@ from zrun.watch.objects.digests import SCALARS, sampled_digest, version_of
 _MAX_BYTES: Final = 4096 * packing.ITEM_BYTES
 _MAX_BYTES_PER_READ: Final = 256 * packing.ITEM_BYTES
 _MAX_DATASETS: Final = 16
+"""How many nested datasets are examined. Changes in any further ones are neither saved nor reported."""
 
 _Key = tuple[int, str]
 """The number of a dataset among those of `nested_datasets`, and the name of its attribute."""
@@ -107,6 +108,7 @@ class DatasetAttributes:
         self._changed = None
         # A stream with its own state_dict() is saved through that, so nothing of it counts as missing.
         if not _restores_itself(self._datasets[0]):
+            # Name only data such as `shard_index`, and not objects such as the open `shard_file`.
             keys = [key for key, value in changed.items() if is_plain_data(value)]
             self.unsaved_attributes = [self._full_name(number, name) for number, name in keys]
         return None
@@ -141,7 +143,7 @@ class DatasetAttributes:
         """Apply saved changes only."""
         if packed is not None:
             for number, name, value in packing.unpack(packed):
-                if number < len(self._datasets):
+                if number < len(self._datasets):  # an edited script may nest fewer datasets than the save has
                     self._set(number, name, value)
             # Called to update `_changed` and `unsaved_attributes`.
             self.changes()
@@ -156,11 +158,12 @@ class DatasetAttributes:
 
     def _set(self, number: int, name: str, value: Any) -> None:
         dataset = self._datasets[number]
-        # `overwrite_or_replace` overwrites a container or tensor in place, since the script may hold another reference to it.
+        # A container or tensor is overwritten in place, since the script may hold another reference to it.
         set_attribute(dataset, name, overwrite_or_replace(attributes_of(dataset).get(name), value))
 
 
 def pack(changes: Mapping[_Key, Any] | None) -> str | None:
+    """Return the changes as one string. Return None if they cannot be stored, and `restore` then does nothing."""
     if changes is None:
         return None
     try:

@@ -1,7 +1,9 @@
 """Turns a value into one string, without pickle.
 
-A string cannot change after it was taken, costs each later snapshot only a copy, and leaves the layout of the
-snapshot's tensors as it is.
+A dataset's state is saved in this form. Unlike the live value, the string cannot change later. And tensors inside it
+do not become tensors of the snapshot, whose layout thus stays the same.
+
+Before zlib and base64, it is one line of JSON with the value and its tensors' dtypes and shapes, and then their bytes.
 """
 
 import base64
@@ -32,6 +34,7 @@ def fits(value: Any, limit: int) -> bool:
             size += ITEM_BYTES * len(item)
             if size <= limit:
                 pending.extend(item.values() if isinstance(item, dict) else item)
+        # This is a tensor or a NumPy array. Numbers are ruled out first, because that test is cheap.
         elif not isinstance(item, (int, float)) and (is_dense(item) or is_array(item)):
             size += item.nbytes
     return size <= limit
@@ -65,7 +68,7 @@ def unpack(text: str) -> Any:
     offset = 0
     for name, dtype, shape in layout:
         tensor = torch.empty(shape, dtype=decode(dtype, tensors.__getitem__), device="cpu")
-        if tensor.nbytes:
+        if tensor.nbytes:  # `frombuffer` rejects an empty buffer
             content = bytearray(contents[offset : offset + tensor.nbytes])
             tensor = torch.frombuffer(content, dtype=tensor.dtype).reshape(shape)
         tensors[name] = tensor

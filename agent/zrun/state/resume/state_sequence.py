@@ -4,7 +4,8 @@ A script may call `train()` or `fit()` several times, but a job has only one ser
 saver lives here, and each training borrows it.
 
 The functions at the end *reject* the states of earlier attempts, as when one is damaged. They note that in the
-*ledger*, a record that later attempts read, which the tracker of the script's files keeps.
+*ledger*, a log that later attempts read. It belongs to the *tracker*, which follows the script's files. Without an
+active tracker, rejections are neither noted nor found.
 """
 
 from collections.abc import Callable
@@ -71,7 +72,7 @@ class StateSequence:
             self.saver.open(TrainState(), context.rank, context.world_size, self.settings)
             self.cache.connect()
             newest = self.saver.checkpoints.preview() if context.attempt > 1 else None
-            # Ignore the newest state if any rank lacks it, or if the attempt that saved it has had its states rejected.
+            # Every rank must have the newest state, and it must come from an attempt whose states are not rejected.
             is_usable = newest is not None and newest.run_state.get("attempt", 0) >= rejected_before()
             self.newest = None if self._ranks.on_any_rank(not is_usable) else newest
         return self._ranks
@@ -82,7 +83,7 @@ class StateSequence:
         An error leaves the ranks at different points, so everything that exchanges values among them is re-created.
         """
         if self._ranks is None:
-            return
+            return  # no training has opened the sequence yet
         rank = self._context.rank
         world_size = self._context.world_size
         # The `lasting` connection survives an error. `tree` has the other connections among the ranks.

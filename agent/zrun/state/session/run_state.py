@@ -17,7 +17,7 @@ class RunState:
     """Holds the dict as `values`. The Loop calls `preload_values` on entry, and `restore` when the loop begins.
 
     Both update the dict and the containers in it in place, because the script may already refer to them. If the restore
-    has fallen back to another state, the script may have seen wrong values, and that is reported.
+    has fallen back to an older save, the script may have seen wrong values, and that is reported.
     """
 
     def __init__(self, context: RankContext) -> None:
@@ -85,6 +85,7 @@ def _assign(target: Any, source: Any, used: set[int]) -> Any:
         return source
     used.add(id(target))
 
+    # The target may be of a subclass: the script's defaultdict stays one, even if the saved value is a plain dict.
     if isinstance(target, dict) and isinstance(source, dict) and isinstance(target, type(source)):
         items = [(key, _assign(target.get(key), value, used)) for key, value in source.items()]
         target.clear()

@@ -74,12 +74,12 @@ class ScriptLoader:
         owners = list(self.wrapper_chain)
         # The list grows during the loop, so that it reaches nested samplers and datasets.
         for owner in owners:
-            inner = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+            nested_parts = [getattr(owner, name, None) for name in ("batch_sampler", "sampler", "dataset")]
             # An object with `set_epoch` is trusted to pass the epoch on to the iterable datasets that it holds. For any
             # other, such as a ChainDataset, look for them in all its attributes.
             if not hasattr(owner, "set_epoch"):
-                inner += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
-            owners += [part for part in inner if part is not None and all(part is not known for known in owners)]
+                nested_parts += [stream for name, stream in inner_streams(owner).items() if name != "dataset"]
+            owners += [part for part in nested_parts if part is not None and all(part is not known for known in owners)]
             if callable(getattr(owner, "set_epoch", None)):
                 owner.set_epoch(epoch)
 
@@ -101,6 +101,7 @@ def check_split(
             "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
         )
 
+    # Equal indices alone prove nothing, because each rank may have a dataset of its own. So compare the batch too.
     are_identical = next_indices is not None and len({(indices, content) for _, indices, content in rank_digests}) == 1
     if are_identical and replica.size > 1 and ranks.rank == 0:
         context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")

@@ -126,7 +126,7 @@ class Session:
         mesh: Any = None,
         **extras: Any,
     ) -> None:
-        if hasattr(mesh, "state_dict"):  # state to save that happens to have this name
+        if hasattr(mesh, "state_dict"):  # no DeviceMesh, but one of the `extras`, such as a trainable 3D mesh
             extras["mesh"] = mesh
             mesh = None
 
@@ -145,7 +145,7 @@ class Session:
 
         components = Components(model, optimizer, scheduler, scaler, extras=extras, mesh=mesh, feeder=feeder)
         loop_class = Loop
-        if env.get(env.REPLAY):
+        if env.get(env.REPLAY):  # `zrun batches --replay` runs one batch again
             from zrun.state.session.replay import ReplayLoop  # it imports the debugger
 
             loop_class = ReplayLoop

@@ -1,6 +1,7 @@
 """Has each DataLoader worker dump its stacks on request; see `stack_dumps.serve_in_worker`.
 
-A forked worker is set up by a fork handler. Any other is set up as it unpickles its Process object.
+A forked worker is set up by a fork handler. Under spawn or forkserver, a worker unpickles its Process object instead,
+so that object gets an attribute whose unpickling runs the set-up.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ try:
 except Exception:
     pass
 """
-"""A worker may be unable to import zrun, and must start whatever happens."""
+"""Runs the file by its path, since a worker may be unable to import zrun. An error only costs the worker's stacks."""
 _starting = threading.local()
 """`loader` is true while this thread starts a loader's worker."""
 
@@ -51,5 +52,5 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
 def _after_fork() -> None:
     if getattr(_starting, "loader", False):
         _starting.loader = False  # the worker never returns from `start`, and may fork again
-        with contextlib.suppress(Exception):  # no descriptor or thread is left
+        with contextlib.suppress(Exception):  # out of descriptors or threads, the worker runs without dumps
             stack_dumps.serve_in_worker()

@@ -1,8 +1,7 @@
 """The rank's side of the protocol that stops or saves all ranks at one step, without collectives.
 
-The agent proposes a step, raises it if a rank has already passed it, and confirms it once every rank has acknowledged.
-A rank acknowledges a step that it has not passed, and waits at its end for the confirmation. Every rank therefore acts
-at the confirmed step.
+The agent proposes a step, and confirms it once every rank has acknowledged. A rank acknowledges a step that it has not
+passed, and waits at its end for the confirmation. Every rank therefore acts at the confirmed step.
 
 Say that step 10 is proposed while rank 0 is in step 10 and rank 1 in step 11. Rank 0 acknowledges, and waits at the end
 of its step. Rank 1 cannot, so a later step is proposed, and rank 0 trains on to that one.
@@ -95,6 +94,7 @@ class StopHandler:
                 return request.kind
 
             self._acknowledge(request)
+            # The limit is set in the first round, so that a lost agent cannot hold up the training forever.
             give_up_at = give_up_at or (request.deadline or self._clock() + _UNTIMED_S)
             if self._clock() >= give_up_at:
                 self._handled_sequence = request.sequence

@@ -36,7 +36,7 @@ def is_job(words: list[str]) -> bool:
     """
     folder = CommandFolder.from_env()
     if folder is None or not patches.is_on("lightning-launcher"):
-        return False
+        return False  # zrun is not in front of the command, or the user has switched this feature off
 
     context = folder.context()  # describes the command, such as `bash all.sh`
     is_module = sys.argv[0] == "-m"
@@ -48,7 +48,7 @@ def is_job(words: list[str]) -> bool:
 
     script_dir = Path.cwd() if is_module else Path(program[0]).resolve().parent
     imports_lightning = imports_package(program, [str(script_dir), *sys.path], _PACKAGES, follows_tools=True)
-    # An unfinished run that zrun has started from the launcher can be resumed only from there.
+    # If an unfinished run of this program was taken over at Lightning's launcher, it can be resumed only there.
     return imports_lightning and not may_resume_launch(context, program)
 
 
@@ -61,7 +61,7 @@ def _is_part_of_cluster(context: CommandContext) -> bool:
 
 
 def _is_plain_stage(host: int) -> bool:
-    """Whether this process is an ordinary foreground step of the command, whose process is `host`.
+    """Whether this process runs in the foreground of the command, whose process id is `host`.
 
     The command waits for a job, and ends if that is stopped. So a background service or a helper must not become one.
     """

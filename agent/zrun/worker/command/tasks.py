@@ -1,8 +1,9 @@
 """Has the members of a script's first process group agree on whether they are tasks of one srun step, and so one job.
 
-Each task begins as a job of its own, because nobody can tell whether it will join the others. To become one job, they
-all run their script again. A member that did so alone would leave the others waiting forever. So they
-vote in the group's store, before they connect to each other. The first decision that is stored there holds for all.
+In `srun -n 4 zrun python train.py`, each of the four tasks begins as a job of its own, because nobody can tell whether
+it will join the others. To become one job, they all run their script again. A member that did so alone would leave the
+others waiting forever. So they vote in the group's store, before they connect to each other. The first decision that is
+stored there holds for all.
 """
 
 import json
@@ -32,7 +33,7 @@ class Task:
     """What one member knows of itself.
 
     Attributes:
-        step: Slurm's JOB.STEP.
+        step: The call of srun that has started it, as Slurm's JOB.STEP, such as "4711.0".
         number: Its SLURM_PROCID.
         names: What its job would be named after.
         runs: The parent of its run directories.
@@ -90,6 +91,8 @@ class Vote:
         return decision
 
     def _cast(self, task: Task, first: Task) -> None:
+        """Object if this member cannot form one job with rank 0, which is `first`. Otherwise count it as ready."""
+        # Equal paths may be on different local disks, so rank 0's folder must also be visible from here.
         shares_runs = task.runs == first.runs and Path(first.own_folder).exists()
         if task.step != first.step:
             self._decide("they belong to several steps")
@@ -108,7 +111,7 @@ class Vote:
             self._add("left", 1)
         if self._rank == 0:
             self._deadline = time.monotonic() + _OTHERS_WAIT_S
-            self._wait_until(lambda: self._add("left", 0) == self._size)
+            self._wait_until(lambda: self._add("left", 0) == self._size)  # adding 0 reads the counter
 
     def _decide(self, proposal: str) -> str:
         """Return the decision, which is `proposal` unless there was one already."""

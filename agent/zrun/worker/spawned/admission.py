@@ -1,6 +1,6 @@
-"""The one way in which a process below the script becomes a rank: it is announced, and waits for the agent.
+"""Makes a process that the script has started a rank: it is registered with the agent, and waits to be admitted.
 
-agent/job/added_ranks.py is the other side.
+The sign of admission is a file for its pid. agent/job/added_ranks.py is the other side.
 """
 
 import math
@@ -26,7 +26,7 @@ def register_with_agent(sender: RankContext, pid: int, number: int, size: int, r
     """
     folder = Path(env.get(env.SHM_DIR))
     block = heartbeat_path(folder, number)  # where the bootstrap looks for it
-    if rendezvous is not None:  # other groups may have the same number
+    if rendezvous is not None:  # another group may have a rank of the same number, so the name must be unique
         block = folder / f"spawned.{pid}.{time.monotonic_ns()}"
     create_heartbeat(block, number, sender.attempt, time.time())
 

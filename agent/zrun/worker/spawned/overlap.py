@@ -1,8 +1,7 @@
 """Notices that two of the script's process groups run at the same time, and that both save.
 
-zrun's records tell saves apart by step and rank, which such groups have in common. So a restart must not rely on them.
-
-Those records are the *ledger*, to which each rank's Tracker adds an entry for every file that the script saves.
+Say that a sweep trains two models at once, and rank 0 of each saves at step 100. The *ledger*, in which each rank's
+Tracker records the script's files, tells saves apart only by step and rank. So a restart must not rely on it.
 """
 
 import fcntl
@@ -61,7 +60,8 @@ class SaverLock:
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except (BlockingIOError, PermissionError):
-            return False
+            return False  # a rank of another group holds the lock
+        # The last save must be from before this rank joined its group. A new, empty file reads as time 0.
         return int.from_bytes(os.pread(descriptor, 8, 0), "big") < self._joined_ns
 
     def release(self) -> None:

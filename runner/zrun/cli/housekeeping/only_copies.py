@@ -33,7 +33,10 @@ class OnlyCopy:
 
 
 def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyCopy]:
-    """Look among the paths that are about to be `deleted`, which leave out pins and links' targets. Raises OSError."""
+    """Look among the paths that are about to be `deleted`. Raises OSError.
+
+    Pinned checkpoints and the targets of symbolic links are not among them, and so get no warning.
+    """
     copies = []
     if read_state(folder) != JobState.SUCCEEDED:
         for directory in _checkpoint_directories(folder, deleted):

@@ -32,7 +32,7 @@ def format_steps(attempt: AttemptSummary) -> str:
     """Format the steps that an attempt completed. The first is unknown if the coordinator was down then."""
     first = attempt["first_step"]
     last = attempt["completed_step"]
-    if first and attempt["end_unseen"]:
+    if first and attempt["end_unseen"]:  # zrun's processes were lost too, so it may have got beyond `last`
         return f"steps from {first}"
     resumed_step = attempt["resumed_from"]["step"] if attempt["resumed_from"] else 0
     if not last or last < (first or resumed_step + 1):
@@ -58,7 +58,7 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         # Whether each part of the state agreed with the save, as in {"weights": True, "data": None}.
         parts: Mapping[str, bool | None] = attempt["resume_checks"] or {"weights": attempt["resume_verified"]}
         checks = describe_checks(parts, after_clean_stop=follows_stop_at_this_step)
-        if resumed["step"] and attempt["first_step"] and not checks:
+        if resumed["step"] and attempt["first_step"] and not checks:  # it has trained on without a check
             checks = ", not checked"
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
 

@@ -45,7 +45,7 @@ class Series:
     In a report, a *row* is a rank's packed heartbeat, and an `Account` says on what a rank has spent its time.
 
     Values go into two bounded tables of `Points`. A point's `x` is a step in `_steps`, and a time in `_usage`. It sums
-    up all ranks' values over the table's `width`, which grows with the job.
+    up all ranks' values over the table's `width`, which grows with the job: with a width of 4, a point covers 4 steps.
     """
 
     def __init__(self, folder: RunFolder, file_writer: FileWriter) -> None:
@@ -58,7 +58,6 @@ class Series:
         self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
         self._names: set[str] = set()
-        """The metrics that have a chart. `_omitted` says that some others have none."""
         self._omitted = False
         self._loss: tuple[int, LastLoss] | None = None
         """The attempt that has reported the newest loss, and that loss."""
@@ -66,6 +65,7 @@ class Series:
         """The newest attempt for which an agent has sent chart data."""
 
         self._is_saving = False
+        """Whether rank 0 was writing a checkpoint at the latest sample."""
         self._sampled_step = (0, 0)
         """The attempt and the step of the latest sample."""
 
@@ -116,7 +116,7 @@ class Series:
             return  # no rank yet, or an incompatible row format
         self._is_saving = row.phase is Phase.SAVE
         if not row.step or (attempt, row.step) == self._sampled_step:
-            return
+            return  # there is no new step
         self._sampled_step = (attempt, row.step)
 
         values = {}
@@ -184,6 +184,7 @@ class Series:
         """Return the form that is stored and served. Do not modify it, because it is cached."""
         if self._cached_dict is None:
             points = self._steps.ordered()
+            # Every column has one value per point. That of the step time exists even if no step has been timed.
             columns = {"step": [int(point.x) for point in points], _STEP_TIME: [None] * len(points)}
             self._cached_dict = {
                 "every_s": self.every_s,
@@ -245,14 +246,14 @@ class Series:
             loss = _stored_loss(stored)
             newest = steps.newest()
             # Releases up to 0.6.0 stored only the total. It goes under attempt 0, which stands for an unknown one.
-            saving = stored.get("saving_by_attempt", {0: stored["saving_s"]})
-            saves = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving.items()})
+            saving_by_attempt = stored.get("saving_by_attempt", {0: stored["saving_s"]})
+            save_time = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving_by_attempt.items()})
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
         except _INVALID:
             return  # missing or invalid
 
-        self.save_time = saves
+        self.save_time = save_time
         self._steps = steps
         self._usage = usage
         self._omitted = bool(stored.get("omitted"))

@@ -43,6 +43,7 @@ class SpeedMeter:
         if len(marks) > 1 and marks[-1].at - marks[-2].at < _MARK_SPACING_S:
             marks.pop()
         marks.append(_SpeedMark(now, step))
+        # Drop the marks that have left the window, but keep the two that a speed needs.
         while len(marks) > 2 and now - marks[0].at > SPEED_WINDOW_S:
             marks.popleft()
 

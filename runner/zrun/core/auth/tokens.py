@@ -2,6 +2,8 @@
 
 A scoped token states its permissions and is signed with the admin token, so no list of tokens is stored. Replacing the
 admin token revokes them all.
+
+In the functions below, `token` is the admin token, and `given` is what a client has presented.
 """
 
 import hashlib
@@ -33,7 +35,7 @@ class Scope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A token's permissions. An empty `job` means all jobs. `expires_at` is the expiry in Unix seconds, or 0 for none."""
+    """A token's permissions. An empty `job` means all jobs. `expires_at` is in Unix seconds, or 0 for never."""
 
     scope: Scope
     job: str = ""
@@ -60,12 +62,12 @@ def read(token: str, given: str, now: float, purpose: str = "token") -> Grant | 
     """Return the permissions of `given`, or None if it has expired or was not derived from `token`."""
     if given.count(".") != 3:
         return None
-    scope, job, until, _signature = given.split(".")
-    is_timestamp = until.isascii() and until.isdigit() and len(until) <= 12
+    scope, job, expires_at, _signature = given.split(".")
+    is_timestamp = expires_at.isascii() and expires_at.isdigit() and len(expires_at) <= 12
     if scope not in set(Scope) or not is_timestamp:
         return None
 
-    grant = Grant(Scope(scope), "" if job == ANY_JOB else job, int(until))
+    grant = Grant(Scope(scope), "" if job == ANY_JOB else job, int(expires_at))
     is_genuine = is_same(given, derive_scoped_token(token, grant, purpose))
     has_expired = 0 < grant.expires_at <= now
     if not is_genuine or has_expired:

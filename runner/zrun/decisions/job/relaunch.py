@@ -48,14 +48,14 @@ def handle_relaunch(context: EventContext) -> None:
     job.gone_by = None
     job.snapshot_write = None
     if job.stage in TRAINING:
-        return
+        return  # the attempt may have survived
 
     attempt.superseded = True
     context.cancel_timers(BACKOFF, NODE_CHECK, SHORTAGE)
     if job.stage is Stage.STOPPING and job.pending_stop is not None:
         # RENEWING lets the ranks save and stop as requested, but then begins another attempt.
-        attempt.fatal_risk = None  # if it still holds, the next attempt reports it
-        job.spent = BudgetUsage()  # as at a resume, had the stop been completed
+        attempt.fatal_risk = None  # a resume risk that would end the job; if it still holds, it is reported again
+        job.spent = BudgetUsage()  # fresh restart budgets, as if the job had stopped and been resumed
         why = f"a new launch during a stop ({job.pending_stop.why})"
         job.pending_stop = replace(job.pending_stop, why=why)
         context.transition(Stage.RENEWING, why)
@@ -63,7 +63,7 @@ def handle_relaunch(context: EventContext) -> None:
         # The job was only waiting for its snapshot to be written before it ended in `persisting.stage`. Cancel that
         # end, and reset what a resume of the ended job would reset.
         if job.persisting.stage is Stage.FAILED:
-            job.attempt_after_fix = job.attempt + 1
+            job.attempt_after_fix = job.attempt + 1  # the user may have fixed the failure before this launch
         attempt.fatal_risk = None
         job.spent = BudgetUsage()
         job.persisting = None
@@ -84,7 +84,6 @@ def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> 
         return replace(decision, reason=_RESTARTING, backoff_s=0.0) if decision.backoff_s else decision
 
     job.spent = BudgetUsage()
-    # A `is_exempt_from_limits` restart counts against no limit. `data_to_unquarantine` keeps the decision's list of data to stop skipping.
     return Decision(
         restart=True, reason=_RESTARTING, data_to_unquarantine=decision.data_to_unquarantine, is_exempt_from_limits=True
     )

@@ -1,7 +1,8 @@
 """Classifies one rank's failure by how likely it is to be the root cause.
 
 When one rank dies, its peers fail with errors that only report a lost peer. The patterns here recognize those secondary
-failures. Replay runs them again, so do not change them: classify new messages in core/diagnosis/device_errors.py.
+failures. A replay of the journal runs them again, and must reach the same verdicts. So do not change them: classify new
+messages in core/diagnosis/device_errors.py.
 """
 
 import re
@@ -132,7 +133,7 @@ def short_type(failure: Failure) -> str:
 
 
 def text_of(failure: Failure) -> str:
-    """Return the rank's error message, or else its last lines of output."""
+    """Return the message of the rank's native abort or exception, or else its last lines of output."""
     if failure.abort_message:
         return failure.abort_message
     if failure.exception or failure.message:
@@ -159,7 +160,7 @@ def is_disk_full(failure: Failure) -> bool:
     if failure.kind is FailureKind.SIGNALED and failure.signal == "SIGBUS":
         return bool(failure.full_disks)  # a mapped file that cannot grow
     if failure.kind not in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.LAUNCH}:
-        return False
+        return False  # a rank that has hung or was killed may merely have printed such words
 
     text = text_of(failure)
     return bool(_DISK.search(text) or _DISK_DISGUISED.search(text) or _write_failed_on_full_disk(failure))
@@ -204,8 +205,9 @@ def root_cause_weight(failure: Failure) -> Weight:
         case FailureKind.PREEMPTED:
             return Weight.CAUSE
         case _ if failure.code == ErrorCode.STORE_LOST:
-            return Weight.ECHO
+            return Weight.ECHO  # the process group's store has ended with the process that hosted it
         case _ if failure.code in DEVICE_CODES:
+            # An access to another GPU also fails if that GPU's rank has died.
             return Weight.WEAK if failure.code == ErrorCode.DEVICE_PEER_ACCESS else Weight.CAUSE
         case FailureKind.SIGNALED:
             return _weigh_signal(failure)
@@ -219,8 +221,10 @@ def _weigh_signal(failure: Failure) -> Weight:
         return _weigh_message(failure)
     if failure.abort_message:
         is_about_peer = _PEER_LOST.search(text) or _TIMEOUT.search(text)
-        return Weight.ECHO if is_about_peer and "enforce fail" not in text else Weight.CAUSE  # gloo's own assertions
+        # "enforce fail" is a failed assertion of gloo in this rank, even if its text also matches a lost peer.
+        return Weight.ECHO if is_about_peer and "enforce fail" not in text else Weight.CAUSE
 
+    # Native code often aborts over a lost peer. If the output does not name that reason, it is only likely.
     if failure.signal == "SIGABRT" and (_TERMINATE.search(text) or _PEER_LOST.search(text)):
         return Weight.ECHO if _PEER_LOST.search(text) or _TIMEOUT.search(text) else Weight.WEAK
     return Weight.WEAK if failure.signal in _OFTEN_SENT else Weight.CAUSE
@@ -236,10 +240,13 @@ def _weigh_message(failure: Failure) -> Weight:
             return Weight.WEAK
         return Weight.ECHO
 
+    # Another rank has failed in a checkpoint, or something outside has told this rank's processes to end.
     if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
         return Weight.ECHO
+    # Ctrl-C comes from outside, and another rank's error may name the full disk in plain words.
     if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):
         return Weight.WEAK
+    # An error such as BrokenPipeError may mean a lost peer. A lost loader worker, however, is this rank's own fault.
     if short_type(failure) in _PYTHON_TYPES and not lost_loader_worker(failure):
         return Weight.WEAK
     return Weight.CAUSE
@@ -249,10 +256,10 @@ def _matches_network_error(failure: Failure, pattern: _AnyOf) -> bool:
     """Match a network error pattern, but only in torch's exceptions or in output of unknown origin."""
     text = text_of(failure)
     if "DataLoader worker" in text or lost_loader_worker(failure):
-        return False
+        return False  # the other end is the rank's own worker, and no peer
     through_torch = "torch/distributed" in (failure.traceback or "") or failure.collective is not None
     if failure.exception and short_type(failure) not in _TORCH_TYPES and not through_torch:
-        return False
+        return False  # such as an HTTP client's "connection refused"
     return bool(pattern.search(text))
 
 

@@ -29,15 +29,16 @@ def rank_exits_view(attempt: AttemptRecord, incident: Incident | None) -> list[R
 
 def _reported_exit(failure: Failure, incident: Incident | None) -> RankExit:
     verdict = incident.verdict if incident is not None else None
-    by_us = failure.kind is FailureKind.ENDED_BY_US
+    ended_by_zrun = failure.kind is FailureKind.ENDED_BY_US
     return {
         "rank": failure.rank,
         "node": failure.node,
-        "exit_code": None if by_us else failure.exit_code,
-        "signal": None if by_us else failure.signal,
+        "exit_code": None if ended_by_zrun else failure.exit_code,
+        "signal": None if ended_by_zrun else failure.signal,
         "exception": failure.exception,
         "reason": _reason(failure),
         "kind": failure.kind.value,
+        # `alike` has the ranks that have failed in the same way as the root cause.
         "cause": verdict is not None and (failure.rank in verdict.alike or failure.rank == verdict.rank),
         "peak_rss_bytes": failure.peak_rss_bytes,
     }

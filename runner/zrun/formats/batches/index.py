@@ -68,7 +68,7 @@ class BatchIndex:
 
     def indices_in(self, span: Span) -> list[int]:
         """Like `indices`, for a batch whose span is known."""
-        if self._epochs is None:
+        if self._epochs is None:  # a stream
             return list(range(span.start, span.start + span.size))
         return self._epochs.samples(span.epoch, span.start, span.size)
 

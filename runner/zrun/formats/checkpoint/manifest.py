@@ -104,6 +104,7 @@ class Manifest:
     attempt: int
     step: int
     batch: str | None
+    """The id of that step's batch, if it has one."""
     world_size: int
     strategy: str
     saved_at: str
@@ -186,7 +187,7 @@ class Manifest:
         """
         if (catalog := self.catalog) is None:
             return self  # LISTING_FORMAT has its chunks already
-        indexes = {shard.rank: (shard.path, index_of(shard)) for shard in self.files}
+        indexes = {file.rank: (file.path, index_of(file)) for file in self.files}
         pieces_by_layout = [list(catalog.pieces(layout)) for layout in range(len(catalog.layouts))]
         tensors = {name: replace(entry, chunks=[]) for name, entry in self.tensors.items()}
 
@@ -199,7 +200,7 @@ class Manifest:
         for name, listing in catalog.shared.items():
             for piece in pieces_by_layout[listing.layout]:
                 add(name, piece)
-        # A tensor that differs between the ranks also has the ranks' *own copies*.
+        # A tensor that differs between the ranks also has the ranks' *own copies*, such as `running_mean#rank-3`.
         for name, listings in catalog.per_rank.items():
             for listing in listings:
                 for piece in pieces_by_layout[listing.layout]:
@@ -223,12 +224,12 @@ def read(folder: StoragePath) -> Manifest:
     manifest = read_outline(folder)
     if manifest.catalog is None:
         return manifest
-    with get_storage(folder).open_checkpoint(folder) as place:
+    with get_storage(folder).open_checkpoint(folder) as checkpoint:
 
         def index_of(shard: ShardFile) -> FileIndex:
             # Close the previous file, since a checkpoint may have more than a process can keep open.
-            place.close_files()
-            return shard.read_index(place.open(check_file_name(shard.path)))
+            checkpoint.close_files()
+            return shard.read_index(checkpoint.open(check_file_name(shard.path)))
 
         return manifest.with_chunks(index_of)
 

@@ -58,7 +58,7 @@ def resolve_host(host: str) -> str:
     except FileNotFoundError:
         raise UsageError(f"{program[0]} was not found on this machine", "install an OpenSSH client") from None
     except subprocess.TimeoutExpired:
-        return host
+        return host  # unresolved, which is right unless it is an alias or names a user
     match = re.search(r"^hostname (\S+)$", output, re.MULTILINE)
     return match[1] if match else host.rpartition("@")[2]
 

@@ -32,7 +32,7 @@ _MARKER: Final = "zrun-accelerate "
 # The beginnings and the ends of the names of the variables that the job takes from Accelerate.
 _PREFIXES: Final = ("ACCELERATE_", "FSDP_", "MEGATRON_LM_", "PARALLELISM_CONFIG_", "NCCL_", "OMP_NUM", "PYTHONPATH")
 _DEVICES: Final = ("_VISIBLE_DEVICES", "_VISIBLE_MODULES", "_VISIBLE_CORES", "ZE_AFFINITY_MASK")
-# Options of Accelerate. The first kind is ignored with a notice, the second is refused, and the third needs no notice.
+# Options of Accelerate that do not become variables. The last kind takes effect in another way, and needs no notice.
 _RENDEZVOUS: Final = ("machine_rank", "main_process_ip", "main_process_port", "same_network", "rdzv_backend")
 _HOSTS: Final = ("deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
 _HANDLED: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script", "training_script_args")

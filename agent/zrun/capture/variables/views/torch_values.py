@@ -43,7 +43,7 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
     members = state_attributes(value)
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
         members |= _hooks_as_members(name, getattr(value, name, None) or {})
-    if value.is_leaf:
+    if value.is_leaf:  # reading `grad` of a computed tensor makes torch warn
         members["grad"] = value.grad
     if id(value) in held:
         return View(Kind.HELD, shape=held[id(value)], content=value.requires_grad, members=members)
@@ -51,6 +51,7 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
     class_dtype_size = [name_of(type(value)), str(value.dtype), list(value.shape)]
     if is_sharded(value):
         return View(Kind.SHARDED, [*class_dtype_size, str(value.placements)], items=[value._local_tensor])  # noqa: SLF001
+    # The ordinary tensor. A lazily conjugated or negated one has other values than its storage and strides say.
     if digests.is_dense(value) and not (value.is_conj() or value.is_neg()):
         shape = [*class_dtype_size, list(value.stride()), value.storage_offset(), not value.is_leaf]
         return View(Kind.TENSOR, shape, content=value.requires_grad, items=[value.untyped_storage()], members=members)
@@ -70,7 +71,7 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
 
 def view_torch_object(value: Any) -> View:
     """Describe a module, an optimizer or a DataLoader by its attributes."""
-    kind = type(value)
+    value_class = type(value)
     members: dict[str, Any] = {}
     for name, member in state_attributes(value).items():
         # Every nn.Module begins with many empty containers. They are left out while they are empty.
@@ -80,14 +81,14 @@ def view_torch_object(value: Any) -> View:
         elif not is_default:
             members[name] = member
 
-    if kind.__name__ in _WRAPPERS and kind.__module__.startswith("torch."):
+    if value_class.__name__ in _WRAPPERS and value_class.__module__.startswith("torch."):
         # The names that end in "]" are those of hooks, such as `_forward_hooks[0]`.
         members = {name: member for name, member in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
-    elif issubclass(kind, Optimizer):
+    elif issubclass(value_class, Optimizer):
         members.pop("state", None)  # every optimizer's state is saved separately
-    elif issubclass(kind, DataLoader):
+    elif issubclass(value_class, DataLoader):
         members.pop("_iterator", None)  # its position and its workers are saved separately
-    return View(Kind.OBJECT, shape=name_of(kind), members=members)
+    return View(Kind.OBJECT, shape=name_of(value_class), members=members)
 
 
 def _hooks_as_members(name: str, hooks: Mapping[int, Any]) -> dict[str, Any]:

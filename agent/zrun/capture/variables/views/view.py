@@ -49,6 +49,7 @@ class Kind(StrEnum):
     """A function under `lru_cache`."""
     TENSOR = "tensor"
     SHARDED = "sharded"
+    """A tensor that is distributed over the ranks, such as a DTensor."""
     STORAGE = "storage"
     ARRAY = "array"
     """A NumPy array with memory of its own."""
@@ -111,7 +112,8 @@ class UnseenError(Exception):
 def state_attributes(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that belong to its state.
 
-    Python's own are left out, and so is the state of `fully_shard`, whose name is random.
+    Python's special names are left out. So is the bookkeeping of `fully_shard`, `__composable...`, whose name is random
+    and would not match after a restart.
     """
     attributes = attributes_of(value).items()
     return {

@@ -47,8 +47,8 @@ class FailureExaminer:
     """Compares the script's error with the earlier attempts' `entries` of the ledger, and with their `checkpoints`.
 
     The folder is not the only suspect. The `handover` may have added `--resume out/step-100` to the script's arguments,
-    and the script may have failed on that. `handover.passed_checkpoint` is that checkpoint, or None. The option's value may be a
-    guess, so `handover.trial` tries the possible values in successive attempts.
+    and the script may have failed on that. zrun may have to guess whether the option takes `out/step-100` or `out`, so
+    `handover.trial` tries the possible values in successive attempts.
 
     No method of this class changes anything.
     """
@@ -68,7 +68,7 @@ class FailureExaminer:
         self._checkpoints = checkpoints
 
     def has_failed_by_itself(self, error: BaseException | None) -> bool:
-        """Return False if a stop, a lack of memory, an outside fault or zrun itself has ended the script."""
+        """Whether the end is the script's own doing, and not that of a stop, Ctrl-C, memory, zrun or an outage."""
         if training_of(self._rank).stop_handler.requested() or self._rank.has_flag(Flag.TERM_SEEN):
             return False
         if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
@@ -90,16 +90,17 @@ class FailureExaminer:
         """
         errors = [] if error is None else report.exception_chain(error)
         folders_in_error, likely_outputs = self._find_folders(errors, is_aside=is_aside)
-        needs_files = self._needs_checkpoints_in_place()
+        needs_checkpoints = self._needs_checkpoints_in_place()
         return SetUpFailure(
             folders_named_in_error=folders_in_error,
             likely_output_folders=likely_outputs,
             says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),
+            # The resume option stays a suspect as long as there is another value to try.
             may_be_option=self._handover.trial.has_another_value,
             is_from_argument=error is not None and self._is_from_argument(error),
-            needed_checkpoints=frozenset(filter(Path.exists, self._checkpoints) if needs_files else ()),
+            needed_checkpoints=frozenset(filter(Path.exists, self._checkpoints) if needs_checkpoints else ()),
         )
 
     def _find_folders(
@@ -143,8 +144,8 @@ class FailureExaminer:
         Say that attempt 2 has failed with `--resume out/step-100`, and attempt 3 fails with `--resume out`. An error
         about an existing folder would be the same both times. So if it differs, the argument is its likely cause.
         """
-        passed = self._handover.passed_checkpoint
-        if passed is None:
+        checkpoint = self._handover.passed_checkpoint
+        if checkpoint is None:
             return False
         arguments = self._handover.trial.filled_arguments
         errors_with_other_arguments = {
@@ -157,9 +158,9 @@ class FailureExaminer:
 
         # With nothing to compare, go by whether the error quotes the checkpoint's path. That proves nothing for a
         # folder without a number, such as `out` rather than `out/step-100`, which may be the output folder itself.
-        may_be_output_folder = passed.path == passed.folder and passed.number is None
+        may_be_output_folder = checkpoint.path == checkpoint.folder and checkpoint.number is None
         return not may_be_output_folder and any(
-            passed.path in summary_of(cause) for cause in report.exception_chain(error)
+            checkpoint.path in summary_of(cause) for cause in report.exception_chain(error)
         )
 
 

@@ -1,11 +1,12 @@
 """The actions that `ResumeMachine` returns, and that `Resumption` carries out in order.
 
-Some facts need slow reads of shared storage. The machine asks for such a fact with a `Question` only when it needs it,
-and gets the answer as one of the events in events.py.
+The machine decides whether a restarted script has loaded its checkpoint, from the files that the script reads.
 
-The machine decides whether a restarted script has loaded its checkpoint. A *warm-up* is a few steps that a script takes
-before it loads. The *ledger* is the job's log of saves and loads, which all ranks share. The *verifier* compares the
-loaded weights with a *reference*, a sample of the weights that was taken at the save.
+A `Command` is simply carried out. A `Question` asks for a fact that is slow to get from shared storage, and is answered
+by one of the events in events.py.
+
+A *warm-up* is a few steps that a script takes before it loads. The *ledger* is the job's log of saves and loads, which
+all ranks share. The *verifier* compares the loaded weights with a *reference*, a sample that was taken at the save.
 """
 
 from dataclasses import dataclass
@@ -42,7 +43,10 @@ class StopWatching:
 
 @dataclass(frozen=True, slots=True)
 class AcceptReads:
-    """Take the examined reads for a load. Without a reference to verify, continue the save's step count unchecked."""
+    """Conclude that the script has loaded the save that it has read.
+
+    If that save has no reference, nothing can be verified, and the step count continues from it unchecked.
+    """
 
     has_reference: bool
 
