@@ -77,7 +77,10 @@ class Notifier:
         for job in self._cluster.jobs.values():
             # Compare the end times, because a job may have been resumed and have finished again.
             is_done = job.state.has_ended and self._finished_jobs.get(job.id, -1.0) == job.state.ended_at
-            if is_done or not (job.spec.notify or notifying_job(job)):
+            if is_done:
+                continue
+            has_recipient = bool(job.spec.notify or notifying_job(job))
+            if not has_recipient:
                 continue
             try:
                 self._poll_job(job)

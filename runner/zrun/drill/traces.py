@@ -84,7 +84,7 @@ class RunTrace:
     """Trainer, Lightning or another framework has counted the steps."""
     _losses: dict[tuple[int, int, int], dict[str, Value]] = field(default_factory=dict)
     """(attempt, rank, counted step) -> the step's losses by name."""
-    _before: dict[tuple[int, int, int], State] = field(default_factory=dict)
+    _states_before_update: dict[tuple[int, int, int], State] = field(default_factory=dict)
     """(attempt, rank, counted step) -> the state before the step's updates."""
 
     @property
@@ -144,11 +144,11 @@ class RunTrace:
 
     def before_updates(self) -> dict[tuple[int, int, int], State]:
         """Return the state before each step's updates, by attempt, rank and step."""
-        # `_before` is keyed by the ranks' own count. Each attempt's offset turns that into the step of the training.
+        # The states are keyed by the ranks' own count. Each attempt's offset turns that into the step of the training.
         offsets = {step.attempt: step.step - step.rank_counted_step for step in self.steps}
         return {
             (attempt, rank, step + offsets.get(attempt, 0)): state
-            for (attempt, rank, step), state in self._before.items()
+            for (attempt, rank, step), state in self._states_before_update.items()
         }
 
     def take(self, line: dict[str, Any], attempt: int, rank: int) -> None:
@@ -166,7 +166,7 @@ class RunTrace:
         elif "losses_of" in line:
             self._take_losses(line, attempt, rank)
         elif "before" in line:
-            self._before.setdefault((attempt, rank, int(line["before"])), {}).update(line["state"])
+            self._states_before_update.setdefault((attempt, rank, int(line["before"])), {}).update(line["state"])
         elif "step" in line:
             self._take_step(line, attempt, rank)
 

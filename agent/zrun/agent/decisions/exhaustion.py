@@ -16,13 +16,13 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.growth import Growth, Resource
 
 _NO_MEMORY: Final = r"MemoryError|(?:can't|cannot|unable to) allocate|bad_alloc|out of memory|failed to map segment"
-_SHM_FULL: Final = r"(?:/dev/shm|</torch_|shared memory).*no space left"
+_SHM_NO_SPACE: Final = r"(?:/dev/shm|</torch_|shared memory).*no space left"
 _WORKER_BUS_ERROR: Final = r"DataLoader worker.*bus error|insufficient shared memory"
 """torch blames shared memory for every bus error in a worker, but a truncated mapped file causes them too."""
-_SMALL_SHM: Final = 1 << 30
+_SMALL_SHM_BYTES: Final = 1 << 30
 _SYMPTOMS: Final = {
     Resource.OPEN_FILES: r"too many open files|\bEMFILE\b|received 0 items of ancdata",
-    Resource.SHM: rf"bus error|SIGBUS|{_SHM_FULL}|{_WORKER_BUS_ERROR}",
+    Resource.SHM: rf"bus error|SIGBUS|{_SHM_NO_SPACE}|{_WORKER_BUS_ERROR}",
     Resource.HOST_MEMORY: _NO_MEMORY,
     Resource.ADDRESS_SPACE: rf"{_NO_MEMORY}|can't start new thread",
     Resource.MAPPINGS: rf"{_NO_MEMORY}|can't start new thread",
@@ -68,10 +68,10 @@ def _is_caused_by_shm(failure: Failure, shm_bytes: int) -> bool:
     """Whether a lack of space in /dev/shm explains the failure. The roomier it is, the fewer symptoms count."""
     if _is_shm_full(failure):
         symptoms = _SYMPTOMS[Resource.SHM]  # any bus error counts
-    elif shm_bytes <= _SMALL_SHM:  # such as Docker's default of 64 MiB, which may have been full a moment ago
-        symptoms = f"{_SHM_FULL}|{_WORKER_BUS_ERROR}"
+    elif shm_bytes <= _SMALL_SHM_BYTES:  # such as Docker's default of 64 MiB, which may have been full a moment ago
+        symptoms = f"{_SHM_NO_SPACE}|{_WORKER_BUS_ERROR}"
     else:
-        symptoms = _SHM_FULL
+        symptoms = _SHM_NO_SPACE
     return bool(re.search(symptoms, _text_of(failure), re.IGNORECASE))
 
 

@@ -37,8 +37,8 @@ MAX_FORWARDED_LINES: Final = 100
 MAX_FORWARDED_LENGTH: Final = 2000
 POLL_S: Final = 0.1
 """Time budget of one poll, so that the agent's loop is never blocked. The remaining output waits in the files."""
-_RAW: Final = {".out", ".err", ".notes", ".stacks", ".metrics"}
-_TIME: Final = attrgetter("ts")
+_RAW_SUFFIXES: Final = {".out", ".err", ".notes", ".stacks", ".metrics"}
+_BY_TIME: Final = attrgetter("ts")
 _T = TypeVar("_T")
 _S = TypeVar("_S")
 STREAMS: Final = ((1, "stdout"), (2, "stderr"))
@@ -165,7 +165,7 @@ class AttemptLogs:
 
     def take_alerts(self) -> tuple[list[WarnLine], int]:
         """Return the warnings and errors since the last call, and the number dropped."""
-        alerts = sorted([*self._warnings, *self._errors], key=_TIME)
+        alerts = sorted([*self._warnings, *self._errors], key=_BY_TIME)
         dropped = self._dropped_alerts
         self._warnings = []
         self._errors = []
@@ -220,7 +220,9 @@ def unread_attempts(node_folder: Path, before: int | None = None) -> list[tuple[
     """List (attempt, ranks) that still have raw output, oldest first; with `before`, only earlier attempts."""
     attempts: list[tuple[int, list[int]]] = []
     for folder in node_folder.glob("attempt-*"):
-        ranks = sorted({int(path.stem.removeprefix("rank-")) for path in folder.glob("rank-*") if path.suffix in _RAW})
+        ranks = sorted(
+            {int(path.stem.removeprefix("rank-")) for path in folder.glob("rank-*") if path.suffix in _RAW_SUFFIXES}
+        )
         number = folder.name.removeprefix("attempt-")
         if ranks and number.isdigit() and (before is None or int(number) < before):
             attempts.append((int(number), ranks))

@@ -15,7 +15,7 @@ import torch
 from zrun.capture.variables import bulk, parts
 from zrun.watch.objects import digests
 
-_SAMPLED: Final = 128
+_SAMPLED_ITEMS: Final = 128
 """About how many items of a container are in its sample."""
 _BYTES_PER_S: Final = 2e9
 """The assumed speed of digesting a tensor or a string."""
@@ -80,7 +80,7 @@ def _digest_sample(value: Any) -> int:
         return digests.checksum(digests.sample_of(value)) + value.numel()
     if isinstance(value, (list, tuple, str, bytes)):
         # `| 1` makes the stride odd, and so never 0.
-        sample = value[:: len(value) // _SAMPLED | 1]
+        sample = value[:: len(value) // _SAMPLED_ITEMS | 1]
     else:
-        sample = list(islice(dict.items(value) if isinstance(value, dict) else value, _SAMPLED))
+        sample = list(islice(dict.items(value) if isinstance(value, dict) else value, _SAMPLED_ITEMS))
     return crc32(bulk.to_bytes(sample)) + len(value)

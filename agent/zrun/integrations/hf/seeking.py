@@ -60,7 +60,7 @@ class BatchSeek:
     def expect_state(self) -> None:
         """Call before Trainer begins to load."""
         self.target = _SeekTarget.STATE
-        self.patches.around("Trainer._load_rng_state", self._skip_generators, on=self._trainer)
+        self.patches.around("Trainer._load_rng_state", self._load_no_rng_state, on=self._trainer)
 
     def prepare_from_state(self, saved: Saved) -> None:
         """Take the skipping over from Trainer, if the saved position applies. Call once the reader is restored."""
@@ -166,7 +166,7 @@ class BatchSeek:
             reader.begin_epoch()
         return dataloader
 
-    def _skip_generators(self, *_: Any, **__: Any) -> None:
+    def _load_no_rng_state(self, *_: Any, **__: Any) -> None:
         """Stand in for `_load_rng_state`, because zrun restores the generators itself."""
         if not self._position.batches_to_skip:  # only then is this the awaited function
             self._awaited_function = None
@@ -200,9 +200,9 @@ class BatchSeek:
         reader.cursor.end_pass()
         # From Trainer's own checkpoint, the loop resumes as it would without zrun, which needs no report.
         if target is _SeekTarget.STATE:
-            self._report_unknown_place()
+            self._report_unknown_position()
 
-    def _report_unknown_place(self) -> None:
+    def _report_unknown_position(self) -> None:
         difference = f"resumes without {self._awaited_function}, so zrun does not know which batches come next"
         current_rank().report_risk(
             Risk.INEXACT_RESUME,

@@ -42,7 +42,7 @@ class DataPosition:
         get_follower()
         self._other_loaders = OtherLoaders(self._validation_loaders)
         self._reader = EpochReader(self._guard, loader=None)
-        self._at_first_read: dict[str, Any] | None = None
+        self._generators_at_first_read: dict[str, Any] | None = None
         """The generators' states at the epoch's first read.
 
         A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read.
@@ -105,7 +105,7 @@ class DataPosition:
             return self._fetcher  # `replay` is about to begin this epoch, at the saved position
         with self._guard:
             self._reader = self._new_reader()
-            self._at_first_read = None
+            self._generators_at_first_read = None
             self._reader.begin_epoch()
         return original()
 
@@ -113,7 +113,7 @@ class DataPosition:
         """Wrap the fetcher's `__next__`."""
         if not self._reader.batches:  # the epoch's first read
             with self._guard:
-                self._at_first_read = rng.capture(devices=False)
+                self._generators_at_first_read = rng.capture(devices=False)
         indices: list[int] = []
 
         def fetch() -> Any:
@@ -133,7 +133,7 @@ class DataPosition:
         loop = self._trainer.fit_loop
         return {
             "reader": self._reader.state_dict(),
-            "at_first_read": self._at_first_read,
+            "at_first_read": self._generators_at_first_read,
             "fetched": [self._fetcher.fetched, self._fetcher.done],
             "batching": [self._trainer.world_size, loop.max_batches],
             "reloaded": loop._last_train_dl_reload_epoch,
@@ -150,9 +150,9 @@ class DataPosition:
         can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
         # Lightning's checkpoint already has the position of a loader with a `state_dict` of its own.
         if can_seek and not any(map(has_state_dict, self.loaders)):
-            checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._place()})
+            checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._epoch_and_batch()})
 
-    def _place(self) -> list[int]:
+    def _epoch_and_batch(self) -> list[int]:
         """Return the epoch, and the number of its batches that are trained, which Lightning calls `processed`."""
         loop = self._trainer.fit_loop
         return [self._trainer.current_epoch, loop.epoch_loop.batch_progress.current.processed]
@@ -206,7 +206,7 @@ class DataPosition:
         self._moved_to = None
 
         self._reader = self._new_reader()
-        self._at_first_read = target.generators_at_first_read
+        self._generators_at_first_read = target.generators_at_first_read
         replay = FetcherReplay(self._trainer, self._reader, target, seeded=seeded)
         replay.return_to_epoch_start()
 
@@ -228,7 +228,7 @@ class DataPosition:
         position = None
         with self._guard:
             position = checkpoint_positions.load(self._managed, trainer.global_step)
-        if position is None or position["place"] != self._place():
+        if position is None or position["place"] != self._epoch_and_batch():
             return  # none was kept for the epoch and batch at which Lightning has resumed
         if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
             return

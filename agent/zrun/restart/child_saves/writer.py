@@ -48,7 +48,9 @@ def report_save(value: object, file: object, guard: Guard) -> None:
     if writer is None:
         return
     path = real_path(file) or real_path(getattr(file, "name", None))
-    if path is None or path.suffix == ".distcp":  # `async_save` is followed in the rank
+    if path is None:  # a buffer in memory, such as a BytesIO
+        return
+    if path.suffix == ".distcp":  # a file of torch's `async_save`, which the rank follows itself
         return
 
     writer.saving(value, path)

@@ -11,7 +11,7 @@ RISK_LIMIT_S: Final = 1800.0
 """The most training that may be unsaved without a warning."""
 _BACKGROUND_FACTOR: Final = 10
 _BLOCKING_FACTOR: Final = 100
-_LEAD_SHARE: Final = 0.2
+_MAX_LEAD_SHARE: Final = 0.2
 _MEASURED_STEPS: Final = 5
 
 
@@ -74,7 +74,7 @@ class SaveClock:
         self._step_ended_at = now
 
     def save_began(self) -> None:
-        self._restart(self._clock())
+        self._count_from(self._clock())
         self._is_writing = True
 
     def save_done(self, write_s: float, *, blocks: bool = False) -> None:
@@ -86,23 +86,23 @@ class SaveClock:
         self._end_write(blocked_s, blocks=blocked_s > 0)
 
     def save_skipped(self) -> None:
-        self._restart(self._clock())
+        self._count_from(self._clock())
         self._unsaved_s = 0.0
 
     def other_saved(self, save: OtherSave) -> None:
         """Count a checkpoint that zrun has not written. An earlier attempt's only reduces the inherited steps."""
         if save.ended_at is not None:
-            self._restart(save.ended_at)
+            self._count_from(save.ended_at)
         else:
             self._inherited_steps = min(self._inherited_steps, max(0, self._resumed_step - save.step))
 
     def _end_write(self, write_s: float, *, blocks: bool) -> None:
         self._auto_interval_s = choose_interval(write_s, blocks=blocks)
         if blocks:
-            self._restart(self._clock())
+            self._count_from(self._clock())
         self._is_writing = False
 
-    def _restart(self, saved_at: float) -> None:
+    def _count_from(self, saved_at: float) -> None:
         self._saved_at = max(self._saved_at, saved_at)
         self._inherited_steps = 0
 
@@ -121,7 +121,7 @@ class SaveClock:
 
     def is_due(self, lead_s: float) -> bool:
         """Return whether an automatic checkpoint is due within `lead_s`, or a fifth of its interval if that is less."""
-        return self.left_s() <= min(lead_s, _LEAD_SHARE * self._auto_interval_s)
+        return self.left_s() <= min(lead_s, _MAX_LEAD_SHARE * self._auto_interval_s)
 
     def take_unsaved_work_warning(self, every_steps: int | None, total_steps: int | None) -> str | None:
         """Return a warning, once, if more than RISK_LIMIT_S of training is or will be unsaved."""

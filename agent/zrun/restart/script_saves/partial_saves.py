@@ -43,7 +43,7 @@ def remove_partial(scratch: Path) -> Path | None:
     try:
         manifest = json.loads((scratch / _MANIFEST).read_bytes())
         path = Path(manifest["path"])
-        if not _is_part(path, manifest["sizes"], manifest["source"]):
+        if not _is_incomplete(path, manifest["sizes"], manifest["source"]):
             return None
     except ValueError:  # the manifest was cut off, so no file has been touched
         return None
@@ -53,7 +53,7 @@ def remove_partial(scratch: Path) -> Path | None:
     return path
 
 
-def _is_part(path: Path, sizes: dict[str, int], source: str) -> bool:
+def _is_incomplete(path: Path, sizes: dict[str, int], source: str) -> bool:
     """Return whether `path` has only files of the manifest's `sizes`, some of which are missing or cut off."""
     present = _sizes_of(path)
     if present == sizes or not present.keys() <= sizes.keys():

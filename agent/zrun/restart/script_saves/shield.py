@@ -139,7 +139,7 @@ class Shield:
             # A program may list its folder after every step, which hides the same extra saves each time. One entry
             # is enough for those. A forced save always needs its own, which tells the next attempt what to undo.
             if self._forced or place not in _places_in_ledger:
-                self._note(HELD, path=str(path), place=str(place), forced=self._forced)
+                self._append_to_ledger(HELD, path=str(path), place=str(place), forced=self._forced)
                 _places_in_ledger.add(place)
             with suppress(OSError):
                 self._held[path] = kept_files.keep(path, [place], means)
@@ -149,7 +149,7 @@ class Shield:
     def release(self) -> None:
         """Call after a forced save that has succeeded on all ranks, and after any other call. Raises OSError."""
         if self._held and self._forced:
-            self._note(RELEASED)
+            self._append_to_ledger(RELEASED)
         with self._extras.pause_file_tracking():
             for path, place in self._held.items():
                 if path not in self._renamed and not os.path.lexists(path):
@@ -175,7 +175,7 @@ class Shield:
                 put_back(place, path)
                 remove_place(place)
 
-    def _note(self, event: str, **fields: object) -> None:
+    def _append_to_ledger(self, event: str, **fields: object) -> None:
         if self._extras.ledger is not None:
             self._extras.ledger.append(event, step=self._step, **fields)
 

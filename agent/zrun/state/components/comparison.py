@@ -39,7 +39,7 @@ def compare_parts(
     shards, and `preferred` has the ranks to choose for that if possible.
     """
     # Round 1: from the shards' names, shapes and offsets, the judge forms units, and says which ones others hold too.
-    patterns, places = _collect(parts, shards)
+    patterns, places = _collect_metadata(parts, shards)
     # The Judge is created lazily, inside `compute_and_scatter`, so that all ranks get an error that it raises.
     judge = cache(partial(Judge, patterns, places))
     unit_numbers = parts.compute_and_scatter(lambda: judge().units)
@@ -50,12 +50,16 @@ def compare_parts(
         part.digests = part_digests
 
     # Round 2: one digest for each shared unit shows the units that differ between parts.
-    summaries = parts.collect([part.summaries(units) for part, units in zip(own_parts, shared_units, strict=True)])
-    differing_units = parts.compute_and_scatter(lambda: judge().find_differing_units(summaries))
+    unit_digests = parts.collect(
+        [part.unit_digests(units) for part, units in zip(own_parts, shared_units, strict=True)]
+    )
+    differing_units = parts.compute_and_scatter(lambda: judge().find_differing_units(unit_digests))
 
     # Round 3: one digest for each shard of those units. A shard's *verdict* then says which parts hold equal content.
-    details = parts.collect([part.details(units) for part, units in zip(own_parts, differing_units, strict=True)])
-    answers = parts.compute_and_scatter(lambda: judge().verdicts(details))
+    shard_digests = parts.collect(
+        [part.shard_digests(units) for part, units in zip(own_parts, differing_units, strict=True)]
+    )
+    answers = parts.compute_and_scatter(lambda: judge().verdicts(shard_digests))
     return [
         assign_writers(number, part.shards, part.verdicts_by_shard(answer), most_writers, preferred)
         for number, part, answer in zip(parts.own_parts, own_parts, answers, strict=True)
@@ -69,26 +73,26 @@ class _Part:
         self.shards = shards
         self.digests: Mapping[int, str] = {}
         """By a shard's index."""
-        self._members: dict[int, list[int]] = {}
+        self._indices_by_unit: dict[int, list[int]] = {}
         """The indices of each unit's shards, in the order of their names."""
         for index in sorted(range(len(shards)), key=lambda index: shards[index].name):
-            self._members.setdefault(unit_numbers[index], []).append(index)
+            self._indices_by_unit.setdefault(unit_numbers[index], []).append(index)
 
     def indices_in(self, units: list[int]) -> list[int]:
-        return [index for unit in units for index in self._members[unit]]
+        return [index for unit in units for index in self._indices_by_unit[unit]]
 
-    def details(self, units: list[int]) -> dict[int, list[str]]:
-        return {unit: [self.digests[index] for index in self._members[unit]] for unit in sorted(units)}
+    def shard_digests(self, units: list[int]) -> dict[int, list[str]]:
+        return {unit: [self.digests[index] for index in self._indices_by_unit[unit]] for unit in sorted(units)}
 
-    def summaries(self, units: list[int]) -> dict[int, str]:
-        return {unit: _summary(digests) for unit, digests in self.details(units).items()}
+    def unit_digests(self, units: list[int]) -> dict[int, str]:
+        return {unit: _combine_digests(digests) for unit, digests in self.shard_digests(units).items()}
 
     def verdicts_by_shard(self, answer: Mapping[str, list[Any]]) -> list[Any]:
         """Turn the judge's verdicts by unit into a list with one for each shard."""
         by_index: dict[int, Any] = {}
         for unit, verdicts in answer.items():
             # A unit has a verdict for each of its shards, or a single one, which `cycle` repeats for all.
-            by_index.update(zip(self._members[int(unit)], cycle(verdicts)))
+            by_index.update(zip(self._indices_by_unit[int(unit)], cycle(verdicts)))
         return [by_index[index] for index in range(len(self.shards))]
 
 
@@ -106,14 +110,14 @@ def collect_catalog(parts: Parts, stored: Sequence[Sequence[ShardMetadata]]) -> 
 
     On rank 0, call the result to build the catalog. That may raise CheckpointError.
     """
-    return partial(build_catalog, *_collect(parts, [sorted(part_shards) for part_shards in stored]))
+    return partial(build_catalog, *_collect_metadata(parts, [sorted(part_shards) for part_shards in stored]))
 
 
-def _collect(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
+def _collect_metadata(parts: Parts, shards: Sequence[Sequence[ShardMetadata]]) -> tuple[list[object], list[object]]:
     """Send rank 0 each part's *pattern* (names, dtypes and whole shapes) and *places* (offsets and local shapes)."""
     condensed = [condense(part_shards) for part_shards in shards]
     return parts.collect([pattern for pattern, _ in condensed]), parts.collect([places for _, places in condensed])
 
 
-def _summary(digests: Sequence[str]) -> str:
+def _combine_digests(digests: Sequence[str]) -> str:
     return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:32]

@@ -74,7 +74,7 @@ class DatasetAttributes:
         self.unsaved_attributes: list[str] = []
         """The data attributes that the last call of `changes` has left out."""
         self._datasets = nested_datasets(dataset)
-        self._changed: list[_Key] | None = []
+        self._changed_keys: list[_Key] | None = []
         """The attributes that `changes` last found changed, or None if one of them could not be saved."""
 
         baseline = _first_seen.get(id(dataset))
@@ -86,8 +86,8 @@ class DatasetAttributes:
             with suppress(TypeError):
                 weakref.finalize(dataset, _first_seen.pop, id(dataset), None)
                 _first_seen[id(dataset)] = baseline
-        self._signatures = baseline.signatures
-        self._initial = baseline.values
+        self._initial_signatures = baseline.signatures
+        self._initial_values = baseline.values
 
     def _attributes(self) -> Changes:
         return {
@@ -99,13 +99,13 @@ class DatasetAttributes:
     def changes(self) -> Changes | None:
         """Look at every attribute, and return copies of the changed ones, or None if any of those cannot be saved."""
         attributes = self._attributes().items()
-        changed = {key: value for key, value in attributes if _signature(value) != self._signatures.get(key)}
+        changed = {key: value for key, value in attributes if _signature(value) != self._initial_signatures.get(key)}
         if all(map(_is_restorable, changed.values())):
             self.unsaved_attributes = []
-            self._changed = list(changed)
+            self._changed_keys = list(changed)
             return deepcopy(changed)
 
-        self._changed = None
+        self._changed_keys = None
         # A stream with its own state_dict() is saved through that, so nothing of it counts as missing.
         if not _restores_itself(self._datasets[0]):
             # Name only data such as `shard_index`, and not objects such as the open `shard_file`.
@@ -119,10 +119,10 @@ class DatasetAttributes:
         Returns None if there are none, or if they are not small plain data. A stream also gives None, because its
         attributes are saved only between epochs.
         """
-        if self.is_stream or not self._changed:
+        if self.is_stream or not self._changed_keys:
             return None
         attributes = self._attributes()
-        changed = {key: attributes[key] for key in self._changed if key in attributes}
+        changed = {key: attributes[key] for key in self._changed_keys if key in attributes}
         if packing.fits(changed, _MAX_BYTES_PER_READ) and all(map(is_plain_data, changed.values())):
             return deepcopy(changed)
         return None
@@ -132,8 +132,8 @@ class DatasetAttributes:
         if packed is None:
             return
         for number, name in self.changes() or ():
-            if (number, name) in self._initial:
-                self._set(number, name, deepcopy(self._initial[number, name]))
+            if (number, name) in self._initial_values:
+                self._set(number, name, deepcopy(self._initial_values[number, name]))
             elif hasattr(type(self._datasets[number]), name):
                 # The attribute began as a default of the class. Removing it from the instance uncovers that again.
                 getattr(self._datasets[number], "__dict__", {}).pop(name, None)
@@ -145,7 +145,7 @@ class DatasetAttributes:
             for number, name, value in packing.unpack(packed):
                 if number < len(self._datasets):  # an edited script may nest fewer datasets than the save has
                     self._set(number, name, value)
-            # Called to update `_changed` and `unsaved_attributes`.
+            # Called to update `_changed_keys` and `unsaved_attributes`.
             self.changes()
 
     def names_in(self, packed: str) -> list[str]:

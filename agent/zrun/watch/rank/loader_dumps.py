@@ -14,7 +14,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.watch.rank import stack_dumps
 from zrun.watch.rank.context import RankContext
 
-_SET_UP: Final = f"""
+_SET_UP_CODE: Final = f"""
 try:
     import runpy
     runpy.run_path({stack_dumps.__file__!r}, run_name={stack_dumps.IN_WORKER!r})
@@ -23,12 +23,12 @@ except Exception:
 """
 """Runs the file by its path, since a worker may be unable to import zrun. An error only costs the worker's stacks."""
 _starting = threading.local()
-"""`loader` is true while this thread starts a loader's worker."""
+"""Its attribute `loader` is true while this thread starts a loader's worker."""
 
 
 class _SetsUpOnUnpickling:
     def __reduce__(self) -> tuple[Any, ...]:
-        return exec, (_SET_UP, {})
+        return exec, (_SET_UP_CODE, {})
 
 
 def install(patches: Patches, _rank: RankContext) -> None:

@@ -22,7 +22,7 @@ from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 
 _POLL_S: Final = 0.02
-_UNTIMED_S: Final = 30.0
+_DEFAULT_WAIT_S: Final = 30.0
 """How long a request without a deadline is waited for."""
 
 
@@ -67,7 +67,7 @@ class StopHandler:
         """Return the Unix time halfway between now and the stop deadline."""
         now = self._clock()
         notice = self.notice()
-        deadline = notice.deadline if notice is not None and notice.deadline else now + _UNTIMED_S
+        deadline = notice.deadline if notice is not None and notice.deadline else now + _DEFAULT_WAIT_S
         return (now + deadline) / 2
 
     def delay_limit(self) -> float:
@@ -95,7 +95,7 @@ class StopHandler:
 
             self._acknowledge(request)
             # The limit is set in the first round, so that a lost agent cannot hold up the training forever.
-            give_up_at = give_up_at or (request.deadline or self._clock() + _UNTIMED_S)
+            give_up_at = give_up_at or (request.deadline or self._clock() + _DEFAULT_WAIT_S)
             if self._clock() >= give_up_at:
                 self._handled_sequence = request.sequence
                 self._rank.warn(f"the stop at step {step} was not confirmed in time; training continues")

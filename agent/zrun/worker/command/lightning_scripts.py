@@ -22,10 +22,10 @@ from zrun.worker.command.earlier_launches import may_resume_launch
 from zrun.worker.startup.script_imports import imports_package
 
 _PACKAGES: Final = ("lightning", "lightning_fabric", "pytorch_lightning")
-_OWN_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")
-"""Lightning's own commands. `fabric run` calls torchrun, and zrun takes over there."""
+_LIGHTNING_COMMANDS: Final = ("fabric", "lightning.fabric.cli", "lightning_fabric.cli")
+"""`fabric run` calls torchrun, and zrun takes over there."""
 _RANK_VARIABLES: Final = ("RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE")
-_INTERACTIVE_JOBS: Final = ("bash", "interactive")
+_INTERACTIVE_SLURM_JOBS: Final = ("bash", "interactive")
 """In any other Slurm job with tasks, Lightning leaves the start of its processes to Slurm."""
 
 
@@ -43,7 +43,11 @@ def is_job(words: list[str]) -> bool:
     program = ["-m", words[-1]] if is_module else [words[-1]]
     if not is_module and not Path(program[0]).is_file():  # reading a pipe would use it up
         return False
-    if Path(program[-1]).name in _OWN_COMMANDS or _is_part_of_cluster(context) or not _is_plain_stage(context.host_pid):
+    if Path(program[-1]).name in _LIGHTNING_COMMANDS:
+        return False
+    if _is_part_of_cluster(context):  # each copy would become a separate job
+        return False
+    if not _is_plain_stage(context.host_pid):
         return False
 
     script_dir = Path.cwd() if is_module else Path(program[0]).resolve().parent
@@ -54,7 +58,7 @@ def is_job(words: list[str]) -> bool:
 
 def _is_part_of_cluster(context: CommandContext) -> bool:
     """Whether this may be one of several copies of the program, which Slurm, zrun or another launcher has started."""
-    has_tasks = bool(env.get("SLURM_NTASKS")) and env.get("SLURM_JOB_NAME") not in _INTERACTIVE_JOBS
+    has_tasks = bool(env.get("SLURM_NTASKS")) and env.get("SLURM_JOB_NAME") not in _INTERACTIVE_SLURM_JOBS
     command_has_copies = context.nodes is not None or context.is_spare_copy  # on other nodes, or on this one
     is_below_srun = env.get("SLURM_STEP_ID") != context.slurm_step
     return has_tasks or command_has_copies or is_below_srun or bool(env.select(_RANK_VARIABLES))

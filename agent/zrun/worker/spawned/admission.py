@@ -30,7 +30,7 @@ def register_with_agent(sender: RankContext, pid: int, number: int, size: int, r
         block = folder / f"spawned.{pid}.{time.monotonic_ns()}"
     create_heartbeat(block, number, sender.attempt, time.time())
 
-    _path(pid).unlink(missing_ok=True)  # it may have been a rank of an earlier group
+    _admission_file(pid).unlink(missing_ok=True)  # it may have been a rank of an earlier group
     sender.note(RankEventKind.JOINED, pid=pid, index=number, size=size, rendezvous=rendezvous, path=block.name)
     return block
 
@@ -38,7 +38,7 @@ def register_with_agent(sender: RankContext, pid: int, number: int, size: int, r
 def wait(limit_s: float = math.inf) -> bool:
     """Wait until the shim watches this process and has made its output channels. Return False after `limit_s`."""
     deadline = time.monotonic() + limit_s
-    while not _path(os.getpid()).exists():
+    while not _admission_file(os.getpid()).exists():
         if time.monotonic() >= deadline:
             return False
         time.sleep(_POLL_S)
@@ -53,5 +53,5 @@ def current_rendezvous() -> str:
     return str(getattr(store, "port", None) or getattr(store, "path", ""))
 
 
-def _path(pid: int) -> Path:
+def _admission_file(pid: int) -> Path:
     return admission_path(Path(env.get(env.SPOOL_DIR)), pid)

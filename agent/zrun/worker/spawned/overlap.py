@@ -50,12 +50,12 @@ class SaverLock:
             if self._descriptor is None:
                 path = Path(env.get(env.SHM_DIR), f"saver-{tracker.rank.rank}")
                 self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-                if not self._take(self._descriptor):
+                if not self._lock_as_only_saver(self._descriptor):
                     tracker.ledger.append(CONCURRENT_GROUPS)
                     tracker.rank.warn(_WARNING)
             os.pwrite(self._descriptor, time.monotonic_ns().to_bytes(8, "big"), 0)
 
-    def _take(self, descriptor: int) -> bool:
+    def _lock_as_only_saver(self, descriptor: int) -> bool:
         """Return whether this group is the only one that saves."""
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

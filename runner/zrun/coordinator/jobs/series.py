@@ -57,8 +57,8 @@ class Series:
         self._steps = Points()
         self._usage = Points(FIRST_EVERY_S)
         self._time = TimeChart()
-        self._names: set[str] = set()
-        self._omitted = False
+        self._charted_metrics: set[str] = set()
+        self._has_uncharted_metrics = False
         self._loss: tuple[int, LastLoss] | None = None
         """The attempt that has reported the newest loss, and that loss."""
         self._sent_attempt = 0
@@ -69,8 +69,8 @@ class Series:
         self._sampled_step = (0, 0)
         """The attempt and the step of the latest sample."""
 
-        self._usage_at = self._saved_at = -math.inf
-        self._changed = False
+        self._usage_sampled_at = self._file_written_at = -math.inf
+        self._is_file_outdated = False
         self._cached_dict: dict[str, Any] | None = None
         self._read(folder.root / FILE)
 
@@ -94,7 +94,7 @@ class Series:
     def add_reported(self, now: float, data: ChartData) -> None:
         """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
         self._sent_attempt = max(self._sent_attempt, data.attempt)
-        self._omitted |= data.omitted
+        self._has_uncharted_metrics |= data.omitted
         if data.loss is not None:
             self._take_loss(data.attempt, data.loss)
         for point in data.points:
@@ -102,7 +102,7 @@ class Series:
             self._steps.add(data.attempt, point.x, max(0.0, now - point.at), self._charted(point.values))
         if data.rank_memory:
             self._usage.add(data.attempt, now, now, {"rank_memory_bytes": Summary.of_all(data.rank_memory)})
-        self._touch()
+        self._note_change()
 
     def sample(self, now: float, attempt: int, rows: bytes, metrics: dict[str, Any]) -> None:
         """Sample the step and its duration from the report of rank 0's node, whose `rows` may be empty."""
@@ -127,7 +127,7 @@ class Series:
             # Only a step with a measured time is marked. That leaves out the first, which may compile.
             self.speed_meter.mark(now, row.step)
         self._steps.add(attempt, row.step, now, values)
-        self._touch()
+        self._note_change()
 
     def _take_legacy_metrics(self, attempt: int, step: int, metrics: dict[str, Any]) -> dict[str, Summary]:
         """Note the loss in a report's metrics, and return those to chart. Agents of zrun 0.2.0 send no chart data."""
@@ -142,19 +142,19 @@ class Series:
         before = self.save_time.seconds
         self.save_time.look(now, attempt, accounts, is_saving=self._is_saving, is_stalled=is_stalled)
         if self.save_time.seconds is not before:  # `look` replaces the dict whenever a value changes
-            self._touch()
+            self._note_change()
 
     def add_time(self, now: float, attempt: int, spent: Account) -> None:
         """Add what an average rank has spent since the previous call."""
         self._time.add(now, attempt, spent)
-        self._touch()
+        self._note_change()
 
     def is_usage_due(self, now: float) -> bool:
-        return now >= self._usage_at + FIRST_EVERY_S
+        return now >= self._usage_sampled_at + FIRST_EVERY_S
 
     def sample_usage(self, now: float, attempt: int, nodes: Iterable[tuple[Vitals, Devices, NodeUsage | None]]) -> None:
         """Sample the memory of these nodes, and the job's GPUs and ranks on each."""
-        self._usage_at = now
+        self._usage_sampled_at = now
         samples: dict[str, list[float]] = defaultdict(list)
         for vitals, devices, usage in nodes:
             if usage is not None and usage.ranks:
@@ -170,13 +170,13 @@ class Series:
 
         if values := {name: Summary.of_all(numbers) for name, numbers in samples.items() if numbers}:
             self._usage.add(attempt, now, now, values)
-            self._touch()
+            self._note_change()
 
     def save(self, now: float, *, over: bool) -> None:
         """Write the file periodically, and when the job finishes."""
-        if self._changed and (over or now - self._saved_at >= SAVE_EVERY_S):
-            self._saved_at = now
-            self._changed = False
+        if self._is_file_outdated and (over or now - self._file_written_at >= SAVE_EVERY_S):
+            self._file_written_at = now
+            self._is_file_outdated = False
             text = json.dumps(self.to_dict(), separators=(",", ":"))
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
@@ -195,7 +195,7 @@ class Series:
                 "usage": to_columns(self._usage.ordered()),
                 "time": self._time.to_dict(),
                 "loss": self.loss,
-                "omitted": self._omitted,
+                "omitted": self._has_uncharted_metrics,
             }
         return self._cached_dict
 
@@ -205,11 +205,11 @@ class Series:
             return {}
         means = {name: round_for_chart(summary.mean) for name, summary in point.values.items() if summary.count}
         axes = {"at_s": round(point.at, 3), "attempt": point.attempt, "step": int(point.x)}
-        return {**dict.fromkeys([_STEP_TIME, *self._names]), **means, **axes}
+        return {**dict.fromkeys([_STEP_TIME, *self._charted_metrics]), **means, **axes}
 
-    def _touch(self) -> None:
+    def _note_change(self) -> None:
         """Note a change, which outdates both the file and the cached result of `to_dict`."""
-        self._changed = True
+        self._is_file_outdated = True
         self._cached_dict = None
 
     def _take_loss(self, attempt: int, loss: LastLoss) -> None:
@@ -221,11 +221,12 @@ class Series:
         """Leave out the metrics beyond the limit, and those whose names are taken by other columns."""
         for name in values:
             # The loss gets a chart even beyond the limit.
-            has_room = len(self._names) < MAX_CHARTS or (self._loss is not None and self._loss[1].name == name)
+            is_loss = self._loss is not None and self._loss[1].name == name
+            has_room = len(self._charted_metrics) < MAX_CHARTS or is_loss
             if has_room and name not in (*AXES, _STEP_TIME) and not name.endswith(SUFFIXES):
-                self._names.add(name)
-        self._omitted |= not self._names.issuperset(values)
-        return {name: summary for name, summary in values.items() if name in self._names}
+                self._charted_metrics.add(name)
+        self._has_uncharted_metrics |= not self._charted_metrics.issuperset(values)
+        return {name: summary for name, summary in values.items() if name in self._charted_metrics}
 
     def _read(self, path: Path) -> None:
         """Continue from the stored file, if it is valid.
@@ -256,8 +257,8 @@ class Series:
         self.save_time = save_time
         self._steps = steps
         self._usage = usage
-        self._omitted = bool(stored.get("omitted"))
-        self._names = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
+        self._has_uncharted_metrics = bool(stored.get("omitted"))
+        self._charted_metrics = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
 
 
 def read_loss(folder: RunFolder) -> LossStatus | None:

@@ -72,7 +72,7 @@ _PEER_LOST: Final = _AnyOf(
     r"no backend type associated|default process group has not been initialized",
     r"destroy_process_group",
 )
-_TORCH_TYPES: Final = {
+_TORCH_ERROR_TYPES: Final = {
     "RuntimeError",
     "DistError",
     "DistBackendError",
@@ -82,7 +82,7 @@ _TORCH_TYPES: Final = {
     "AcceleratorError",
 }
 """The exception types of gloo, NCCL and the store."""
-_PYTHON_TYPES: Final = {
+_CONNECTION_ERROR_TYPES: Final = {
     "ConnectionError",
     "ConnectionResetError",
     "ConnectionRefusedError",
@@ -94,7 +94,7 @@ _PYTHON_TYPES: Final = {
 """Raised for a lost peer, but also by a script that talks to a server of its own."""
 _LOADER_ENDED: Final = _AnyOf(r"dataloader worker .{0,60}killed by signal: (terminated|hangup|interrupt)")
 """A loader's worker has got a signal that asks it to end, rather than crashing by itself."""
-_TERMINATE: Final = _AnyOf(
+_NATIVE_ABORT: Final = _AnyOf(
     r"terminate called", r"fatal python error: aborted", r"processgroupnccl.{0,80}taking the entire process down"
 )
 """The output of an abort in native code, as after an uncaught C++ exception."""
@@ -105,7 +105,7 @@ _OOM: Final = _AnyOf(
     r"hip out of memory",
     r"unable to allocate \d[\d.]* ?[kmgt]i?b",
 )
-_DISK: Final = _AnyOf(
+_DISK_FULL: Final = _AnyOf(
     r"no space left",
     r"disk (is )?full",
     r"\benospc\b",
@@ -113,7 +113,7 @@ _DISK: Final = _AnyOf(
     r"\bedquot\b",
     r"\[errno (28|122|27)\]|file too large",
 )
-_DISK_DISGUISED: Final = _AnyOf(
+_DISGUISED_DISK_FULL: Final = _AnyOf(
     r"unexpected pos \d+ vs \d+", r"pytorchstreamwriter failed writing", r"basic_ios::clear: iostream error"
 )
 """How torch's file writer reports a full disk, without saying so."""
@@ -123,7 +123,7 @@ _WRITES: Final = _AnyOf(
     r"checkpoint|\bsav(e|ing)\b",
 )
 """Signs that an error came from a write."""
-_OFTEN_SENT: Final = {"SIGTERM", "SIGHUP", "SIGINT", "SIGPIPE", "SIGQUIT"}
+_OUTSIDE_SIGNALS: Final = {"SIGTERM", "SIGHUP", "SIGINT", "SIGPIPE", "SIGQUIT"}
 """Signals that usually come from another process or a closed pipe, and so show no fault of the rank."""
 
 
@@ -163,7 +163,7 @@ def is_disk_full(failure: Failure) -> bool:
         return False  # a rank that has hung or was killed may merely have printed such words
 
     text = text_of(failure)
-    return bool(_DISK.search(text) or _DISK_DISGUISED.search(text) or _write_failed_on_full_disk(failure))
+    return bool(_DISK_FULL.search(text) or _DISGUISED_DISK_FULL.search(text) or _write_failed_on_full_disk(failure))
 
 
 def _write_failed_on_full_disk(failure: Failure) -> bool:
@@ -174,18 +174,18 @@ def _write_failed_on_full_disk(failure: Failure) -> bool:
 
 
 def mentions_disk_full(text: str) -> bool:
-    return bool(_DISK.search(text))
+    return bool(_DISK_FULL.search(text))
 
 
 def find_disk_full_line(failure: Failure) -> str:
     """Return the line that explicitly reports a full disk, or ""."""
-    return next((line.strip() for line in text_of(failure).splitlines() if _DISK.search(line)), "")
+    return next((line.strip() for line in text_of(failure).splitlines() if _DISK_FULL.search(line)), "")
 
 
 def lost_loader_worker(failure: Failure) -> bool:
     """Return whether the rank lost the connection to its own DataLoader worker, not to a peer."""
     in_loader = "torch/utils/data/dataloader.py" in (failure.traceback or "")
-    return short_type(failure) in _PYTHON_TYPES and in_loader and not failure.outage
+    return short_type(failure) in _CONNECTION_ERROR_TYPES and in_loader and not failure.outage
 
 
 def is_collective_timeout(failure: Failure) -> bool:
@@ -225,14 +225,14 @@ def _weigh_signal(failure: Failure) -> Weight:
         return Weight.ECHO if is_about_peer and "enforce fail" not in text else Weight.CAUSE
 
     # Native code often aborts over a lost peer. If the output does not name that reason, it is only likely.
-    if failure.signal == "SIGABRT" and (_TERMINATE.search(text) or _PEER_LOST.search(text)):
+    if failure.signal == "SIGABRT" and (_NATIVE_ABORT.search(text) or _PEER_LOST.search(text)):
         return Weight.ECHO if _PEER_LOST.search(text) or _TIMEOUT.search(text) else Weight.WEAK
-    return Weight.WEAK if failure.signal in _OFTEN_SENT else Weight.CAUSE
+    return Weight.WEAK if failure.signal in _OUTSIDE_SIGNALS else Weight.CAUSE
 
 
 def _weigh_message(failure: Failure) -> Weight:
     text = text_of(failure)
-    if is_out_of_memory(failure) or (failure.exception and _DISK.search(text)):
+    if is_out_of_memory(failure) or (failure.exception and _DISK_FULL.search(text)):
         return Weight.ECHO if _names_other_ranks(failure) else Weight.CAUSE
     if _matches_network_error(failure, _TIMEOUT) or _matches_network_error(failure, _PEER_LOST):
         # The same words may be about a data server (`outage`) or come from the script's own `raise`, not from a peer.
@@ -244,10 +244,10 @@ def _weigh_message(failure: Failure) -> Weight:
     if _names_other_ranks(failure) or _LOADER_ENDED.search(text):
         return Weight.ECHO
     # Ctrl-C comes from outside, and another rank's error may name the full disk in plain words.
-    if short_type(failure) == "KeyboardInterrupt" or _DISK_DISGUISED.search(text):
+    if short_type(failure) == "KeyboardInterrupt" or _DISGUISED_DISK_FULL.search(text):
         return Weight.WEAK
     # An error such as BrokenPipeError may mean a lost peer. A lost loader worker, however, is this rank's own fault.
-    if short_type(failure) in _PYTHON_TYPES and not lost_loader_worker(failure):
+    if short_type(failure) in _CONNECTION_ERROR_TYPES and not lost_loader_worker(failure):
         return Weight.WEAK
     return Weight.CAUSE
 
@@ -258,7 +258,7 @@ def _matches_network_error(failure: Failure, pattern: _AnyOf) -> bool:
     if "DataLoader worker" in text or lost_loader_worker(failure):
         return False  # the other end is the rank's own worker, and no peer
     through_torch = "torch/distributed" in (failure.traceback or "") or failure.collective is not None
-    if failure.exception and short_type(failure) not in _TORCH_TYPES and not through_torch:
+    if failure.exception and short_type(failure) not in _TORCH_ERROR_TYPES and not through_torch:
         return False  # such as an HTTP client's "connection refused"
     return bool(pattern.search(text))
 

@@ -31,11 +31,12 @@ _MARKER: Final = "zrun-accelerate "
 """Begins the line of the probe's output that holds its answer."""
 # The beginnings and the ends of the names of the variables that the job takes from Accelerate.
 _PREFIXES: Final = ("ACCELERATE_", "FSDP_", "MEGATRON_LM_", "PARALLELISM_CONFIG_", "NCCL_", "OMP_NUM", "PYTHONPATH")
-_DEVICES: Final = ("_VISIBLE_DEVICES", "_VISIBLE_MODULES", "_VISIBLE_CORES", "ZE_AFFINITY_MASK")
-# Options of Accelerate that do not become variables. The last kind takes effect in another way, and needs no notice.
-_RENDEZVOUS: Final = ("machine_rank", "main_process_ip", "main_process_port", "same_network", "rdzv_backend")
-_HOSTS: Final = ("deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
-_HANDLED: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script", "training_script_args")
+_DEVICE_SUFFIXES: Final = ("_VISIBLE_DEVICES", "_VISIBLE_MODULES", "_VISIBLE_CORES", "ZE_AFFINITY_MASK")
+
+_RENDEZVOUS_OPTIONS: Final = ("machine_rank", "main_process_ip", "main_process_port", "same_network", "rdzv_backend")
+_HOST_OPTIONS: Final = ("deepspeed_hostfile", "deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
+_HANDLED_OPTIONS: Final = ("config_file", "multi_gpu", "use_deepspeed", "training_script", "training_script_args")
+"""These take effect by other means than a variable, so they need no notice."""
 
 
 def translate(translation: Translation, words: list[str]) -> None:
@@ -43,22 +44,25 @@ def translate(translation: Translation, words: list[str]) -> None:
     answer = _ask_accelerate(translation, words)
     options = answer["options"]
     explicit_options = answer["given"]
-    for name in _HOSTS:
+    for name in _HOST_OPTIONS:
         if options.get(name):
             raise Wrong(f"Accelerate's {name} is not supported", "remove it, and use placement.hosts")
 
     for name, value in answer["environment"].items():
-        if not (name.startswith(_PREFIXES) or name.endswith(_DEVICES)) or translation.environment.get(name) == value:
-            continue  # inherited, or set by a library that Accelerate imports
+        is_launch_variable = name.startswith(_PREFIXES) or name.endswith(_DEVICE_SUFFIXES)
+        if not is_launch_variable:
+            continue  # for example, a library that Accelerate imports has set it
+        if translation.environment.get(name) == value:
+            continue  # the ranks inherit it anyway
         # The option that would have set this variable: `--mixed_precision` for ACCELERATE_MIXED_PRECISION.
-        option = "gpu_ids" if name.endswith(_DEVICES) else name.removeprefix("ACCELERATE_").lower()
+        option = "gpu_ids" if name.endswith(_DEVICE_SUFFIXES) else name.removeprefix("ACCELERATE_").lower()
         translation.set(f"env.{name}", value, f"--{option}" if option in explicit_options else "")
 
     _translate_size(translation, answer)
     for name in explicit_options:
-        if name in _RENDEZVOUS:
+        if name in _RENDEZVOUS_OPTIONS:
             translation.note_ignored_option(f"--{name}", "zrun connects the ranks itself, on a free port")
-        elif name in answer["used"] or name in _HANDLED:
+        elif name in answer["used"] or name in _HANDLED_OPTIONS:
             continue  # it has taken effect, for example through the variables above
         elif name == "max_restarts":
             translation.set("restart.max_restarts", str(options[name]), f"--{name}")

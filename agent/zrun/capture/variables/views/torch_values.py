@@ -25,9 +25,9 @@ from zrun.watch.objects.shards import is_sharded, is_wrapper
 
 _HOOKING_PACKAGES: Final = ("zrun", "torch.distributed.fsdp")
 """The packages that add and remove hooks of their own during the training."""
-_WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
-_WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
-"""The only attributes of the `_WRAPPERS` that count as state, besides their hooks."""
+_MODEL_WRAPPERS: Final = frozenset({"DistributedDataParallel", "OptimizedModule"})
+_MODEL_WRAPPER_STATE: Final = ("_modules", "training", "require_forward_param_sync", "require_backward_grad_sync")
+"""The only attributes of the `_MODEL_WRAPPERS` that count as state, besides their hooks."""
 MODULE_DEFAULTS: Final = frozenset(vars(nn.Module()))
 
 
@@ -57,7 +57,7 @@ def view_tensor(value: Any, held: Mapping[int, str]) -> View:
         return View(Kind.TENSOR, shape, content=value.requires_grad, items=[value.untyped_storage()], members=members)
 
     # The remaining tensors are FIXED: a resume cannot create them, and only restores the inner tensors of those that
-    # the script has made. A wrapper is a subclass that keeps its data in inner tensors, such as a quantized weight.
+    # the script has made. `is_wrapper` finds subclasses made of inner tensors, such as a quantized weight.
     if is_wrapper(value):
         return View(
             Kind.FIXED, class_dtype_size, items=[getattr(value, name) for name in value.__tensor_flatten__()[0]]
@@ -76,14 +76,16 @@ def view_torch_object(value: Any) -> View:
     for name, member in state_attributes(value).items():
         # Every nn.Module begins with many empty containers. They are left out while they are empty.
         is_default = name in MODULE_DEFAULTS and isinstance(member, (dict, set)) and not member
-        if "hooks" in name and isinstance(member, dict) and name.startswith("_"):
+        if "hooks" in name and isinstance(member, dict) and name.startswith("_"):  # such as `_forward_hooks`
             members |= _hooks_as_members(name, member)
         elif not is_default:
             members[name] = member
 
-    if value_class.__name__ in _WRAPPERS and value_class.__module__.startswith("torch."):
+    if value_class.__name__ in _MODEL_WRAPPERS and value_class.__module__.startswith("torch."):
         # The names that end in "]" are those of hooks, such as `_forward_hooks[0]`.
-        members = {name: member for name, member in members.items() if name in _WRAPPER_STATE or name.endswith("]")}
+        members = {
+            name: member for name, member in members.items() if name in _MODEL_WRAPPER_STATE or name.endswith("]")
+        }
     elif issubclass(value_class, Optimizer):
         members.pop("state", None)  # every optimizer's state is saved separately
     elif issubclass(value_class, DataLoader):

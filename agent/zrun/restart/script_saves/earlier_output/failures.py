@@ -73,7 +73,7 @@ class FailureExaminer:
             return False
         if isinstance(error, KeyboardInterrupt | MemoryError | ZrunError):
             return False
-        return error is None or not _is_outside(error)
+        return error is None or not _is_outside_fault(error)
 
     def had_nothing_to_do(self, progress: ScriptProgress) -> bool:
         """Whether an end without a step may be fine: the script has loaded its checkpoint, or had finished training."""
@@ -164,7 +164,7 @@ class FailureExaminer:
         )
 
 
-def _is_outside(error: BaseException) -> bool:
+def _is_outside_fault(error: BaseException) -> bool:
     """Whether it comes from a device, an outage, or an exchange with other ranks."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     raising_module = modules[-1] if modules else ""
