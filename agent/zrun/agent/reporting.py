@@ -28,6 +28,7 @@ from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
 PAUSE_S: Final = 1.0
 LONG_PAUSE_S: Final = 10.0
 PAUSE_REPORT_INTERVAL_S: Final = 0.4
+"""While an unusual pause is between PAUSE_S and LONG_PAUSE_S old, reports go out at this interval."""
 PAUSE_FACTOR: Final = 5.0
 """A pause is unusual if it exceeds the rank's last step time by this factor."""
 
@@ -41,9 +42,10 @@ def build_job_report(
     missing_mirror: str,
     mirrored_step: int,
 ) -> JobReport:
-    """Build the report as of the monotonic time `now`. `standbys` has the size of each ready one."""
+    """Build the report as of the monotonic time `now`. `standbys` has the memory in bytes of each ready one."""
     record = state.record
     beats = [record.ranks[rank].heartbeat for rank in sorted(record.ranks)]
+    # A row is one rank's progress, in the form that is packed for the coordinator.
     rows = attempt.reported_heartbeats.rows(record.ranks, now) if attempt is not None else []
     waiting = attempt.reported_heartbeats.deliberate_waits(record.living_ranks, now) if attempt is not None else {}
     last_progress_at = {
@@ -252,12 +254,12 @@ def _pause_counter(state: NodeState) -> int:
 
     It stops at LONG_PAUSE_S: thousands of nodes may pause together, and one report per second is then enough.
     """
-    still_s = 0.0
+    longest_pause_s = 0.0
     for worker in state.record.living_ranks:
         heartbeat = worker.heartbeat
         if heartbeat is None or not heartbeat.completed_step:
-            continue
+            continue  # before its first step, a rank has no step time to compare a pause with
         pause_s = state.now - moved_at(heartbeat)
         if pause_s > PAUSE_FACTOR * heartbeat.step_s:
-            still_s = max(still_s, pause_s)
-    return int(still_s / PAUSE_REPORT_INTERVAL_S) if PAUSE_S <= still_s < LONG_PAUSE_S else 0
+            longest_pause_s = max(longest_pause_s, pause_s)
+    return int(longest_pause_s / PAUSE_REPORT_INTERVAL_S) if PAUSE_S <= longest_pause_s < LONG_PAUSE_S else 0

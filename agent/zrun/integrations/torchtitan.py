@@ -13,6 +13,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.program import ProgramSteps
 
 _AfterStep = Callable[[int, Callable[[], bool]], bool]
+"""Gets the completed step, and a function that lets torchtitan save if that is due."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -49,14 +50,17 @@ class _TitanHooks:
                 self._patches.observe("MetricsProcessor.log", self._log, self._guard, on=trainer.metrics_processor)
 
             self._patches.around("TrainingEngine.save_checkpoint", partial(_step_done, engine, after_step), on=engine)
+            # A trainer without validation has no validator.
             if hasattr(trainer, "validator"):
                 self._patches.observe("BaseValidator.validate", self._in_evaluation, self._guard, on=trainer.validator)
             scope.enter_context(loop)
         return result
 
     def _logs_loss(self, engine: Any) -> bool:
+        """Return whether this is the rank from which zrun takes the loss."""
         rank = self._rank
-        if engine.parallelism_context.pp_enabled:  # only the last stage has the loss, and may be on rank 0
+        if engine.parallelism_context.pp_enabled:
+            # Only a pipeline's last stage has the loss. That is on the last rank, or on rank 0 in a V-shaped schedule.
             return bool(rank.rank in (0, rank.world_size - 1) and engine.pp_has_last_stage)
         return rank.rank == 0
 
@@ -67,7 +71,8 @@ class _TitanHooks:
 
 
 def _follow(rank: RankContext, trainer: Any) -> tuple[AbstractContextManager[Any], _AfterStep]:
-    """Return what surrounds the loop, and the function that gets each step with torchtitan's decision to save."""
+    """Return a context manager to hold for the whole loop, and the function to call after each step."""
+    # Without the restart layer, as under --observe, zrun reports the steps but requests no saves.
     if Layer.RESTART not in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
         steps = ProgramSteps(rank, trainer.engine.num_completed_steps, trainer.config.training.steps)
         return steps, steps.step_done

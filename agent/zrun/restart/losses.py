@@ -1,8 +1,8 @@
 """Implements `data.on_bad_loss` for Session, Trainer and Lightning: a bad step on any rank raises on every rank.
 
-A step is bad if its loss is not finite or has spiked, or if its update has left NaN in the weights. That loss would
-look fine, and the step's snapshot would replace the last healthy one. A bad step is neither counted nor saved. The
-coordinator decides what happens next.
+A step is bad if its loss is not finite or has spiked, or if its update has left NaN in the weights. The weights are
+checked because such a step's loss may look fine, and its snapshot would then replace the last healthy one. A bad step
+is neither counted nor saved. The coordinator decides what happens next.
 """
 
 import math
@@ -62,7 +62,8 @@ class LossMonitor:
         self._began_healthy: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
         """Whether each optimizer's weights were free of NaN before its first update.
 
-        A NaN that precedes that update is in a weight that is not used.
+        An earlier NaN is in an unused weight, and would make every step look bad. Such an optimizer's weights are
+        therefore never checked, and only the loss can show a bad step.
         """
         self._updated: weakref.WeakSet[Any] = weakref.WeakSet()
         """The optimizers whose weights `check` examines: those that began healthy, and were updated in this step."""

@@ -89,12 +89,12 @@ class Target:
 
     def _hint_if_on_other_host(self) -> str:
         """Say how to reach a job that runs on another machine, as seen from a login node. Empty for any other job."""
-        host = read_supervisor(self.folder)["host"] if self.folder else ""
-        if self.folder is None or host in {"", socket.gethostname()} or not is_supervised(self.folder):
+        machine = read_supervisor(self.folder)["host"] if self.folder else ""
+        if self.folder is None or machine in {"", socket.gethostname()} or not is_supervised(self.folder):
             return ""
         slurm_job = read_or_empty(self.folder.slurm_job).split()
         example = f", as with `srun --overlap --jobid={slurm_job[0]} zrun ...`" if slurm_job else ""
-        return f"it is running on {host}, so give this command there{example}"
+        return f"it is running on {machine}, so give this command there{example}"
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that does not answer."""
@@ -172,7 +172,7 @@ class Target:
                 return {**client.status(self.job), "live": True}
         except UnreachableError:
             if self.coordinator and not verdict:
-                raise
+                raise  # only the standalone coordinator knows this job, so there is no status to fall back on
         return self._stored_status()
 
     def _stored_status(self) -> dict[str, Any]:

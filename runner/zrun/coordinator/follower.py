@@ -64,6 +64,7 @@ async def _wait_for_the_lead(
                 log.info("leadership acquired", why="the journal lock was free")
                 return True
             text = f"following; the leader is at {store.leader.address or '(still replaying the journal)'}"
+            # `proof` is the fingerprint of the leader's token, or "" until the leader has published it.
             if store.leader.proof not in {"", fingerprint_token(listener.token)}:
                 text += " and uses a different token: copy its `token` file here, or agents will be rejected"
         except sa.exc.SQLAlchemyError as error:

@@ -112,7 +112,7 @@ class Coordinator:
         3. `_announce` writes the address to coordinator.json.
         4. `_stop` sets the exit code and tells the server to exit, which ends `await serving`.
         """
-        # Feed the cluster's changes to the dashboard. `mark_changed` marks a job as changed.
+        # Feed the cluster's changes to the dashboard.
         self.cluster.on_job_changed = self.change_feed.mark_changed
         self.cluster.on_forgotten.append(self.change_feed.forget)
 
@@ -164,6 +164,7 @@ class Coordinator:
 
         address = self.listener.address
         if self.store is not None:
+            # The journal is in PostgreSQL, where the followers look up the leader's address.
             self.store.set_published_address(address, fingerprint_token(self.listener.token))
         announcement = {"address": address, "pid": os.getpid()}
         path = RunFolder(self.state_dir).coordinator_address_file
@@ -219,6 +220,8 @@ class Coordinator:
         loop.set_exception_handler(self._on_loop_error)
 
     def on_signal(self, number: signal.Signals) -> None:
+        # A scheduler that cancels a job sends SIGTERM to all its processes, but the ranks need us while they save.
+        # So either ignore the signal, if we were started with --outlast-term, or wait for those saves.
         if number == signal.SIGTERM and self.config.outlasts_term:
             self.log.info("SIGTERM ignored", why="waiting for the job to stop first")
             return

@@ -240,6 +240,7 @@ class _Tally:
         """
         names = self.baseline.tensors.get(label, [])
         if not len(old_prints) == len(new_prints) == 2 * len(names):
+            # The runs have different numbers of tensors, or their names were not traced.
             return f"of {label}"
         spans = (slice(2 * index, 2 * index + 2) for index in range(len(names)))
         differing = [name for name, span in zip(names, spans, strict=True) if old_prints[span] != new_prints[span]]
@@ -272,17 +273,31 @@ def _missing_steps(baseline_steps: Iterable[Step], disturbed_steps: Iterable[Ste
 
 def _compare_final_states(baseline: Iterable[FinalState], disturbed: Iterable[FinalState]) -> Iterator[Difference]:
     """Compare each rank's final state."""
-    last_end_by_rank = {end.rank: end for end in sorted(disturbed, key=lambda end: end.attempt)}
-    for end in baseline:
-        disturbed_end = last_end_by_rank.get(end.rank)
-        if disturbed_end is None:
-            yield Difference(WEIGHTS, "", end.step, end.rank, attempt=0, undisturbed="final state", disturbed="none")
+    last_final_by_rank = {final.rank: final for final in sorted(disturbed, key=lambda final: final.attempt)}
+    for baseline_final in baseline:
+        disturbed_final = last_final_by_rank.get(baseline_final.rank)
+        if disturbed_final is None:
+            yield Difference(
+                WEIGHTS,
+                "",
+                baseline_final.step,
+                baseline_final.rank,
+                attempt=0,
+                undisturbed="final state",
+                disturbed="none",
+            )
             continue
 
-        for name in sorted({*end.state, *disturbed_end.state}):
-            was = end.state.get(name)
-            now = disturbed_end.state.get(name)
-            if was != now or end.step != disturbed_end.step:
+        for name in sorted({*baseline_final.state, *disturbed_final.state}):
+            was = baseline_final.state.get(name)
+            now = disturbed_final.state.get(name)
+            if was != now or baseline_final.step != disturbed_final.step:
                 yield Difference(
-                    WEIGHTS, name, disturbed_end.step, end.rank, disturbed_end.attempt, undisturbed=was, disturbed=now
+                    WEIGHTS,
+                    name,
+                    disturbed_final.step,
+                    baseline_final.rank,
+                    disturbed_final.attempt,
+                    undisturbed=was,
+                    disturbed=now,
                 )

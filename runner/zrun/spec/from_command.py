@@ -35,8 +35,8 @@ def job_file_for(command: str, name: str, folder: Path, notify: Callable[[str], 
         options_first = words[0].startswith("-") and words[0] != "-m"
         translation = Translation(["torchrun", *words] if options_first else words, Path.cwd(), env.snapshot())
         translation.for_other_nodes = True  # the file must not depend on this machine's GPUs
-        # A *tool* is an installed program without a launcher in front. It may start ranks itself, so it runs once per
-        # node. `translates_to_installed_program` changes the Translation that it examines, so it gets a copy.
+        # An installed program without a launcher in front may start ranks itself, so it runs once per node.
+        # The check changes the Translation that it examines, so it gets a copy.
         translation.once_per_node = translates_to_installed_program(
             replace(translation, run=list(translation.run), settings={}, notices=[])
         )

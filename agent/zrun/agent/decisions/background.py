@@ -36,10 +36,10 @@ def drive_standbys(state: NodeState) -> None:
         return
 
     workers = record.ranks.values()
-    stepping = all(
+    all_have_stepped = all(
         worker.alive and worker.heartbeat is not None and worker.heartbeat.completed_step > 0 for worker in workers
     )
-    if stepping or state.now >= record.running_since + UNSEEN_S:
+    if all_have_stepped or state.now >= record.running_since + UNSEEN_S:
         state.standbys_requested = True
         state.standby_tries += 1
         state.pending_actions.append(PrepareStandbys("training has started"))
@@ -75,6 +75,7 @@ def drive_spare(state: NodeState, order: JobOrder) -> None:
 
 
 def _may_try(state: NodeState) -> bool:
+    """Return whether tries are left, and the memory budget has room for standbys."""
     memory = state.host_memory
     return state.standby_tries < TRIES and memory.standbys_fit and not memory.standbys_given_up
 
@@ -100,7 +101,7 @@ def handle_standby_event(state: NodeState, event: e.StandbyReady | e.StandbyLost
 
 
 def _disable_standbys(state: NodeState, size: int) -> None:
-    if state.standby_bytes:
+    if state.standby_bytes:  # otherwise the report of another rank's standby has disabled them already
         why = f"a standby uses {size >> 20} MiB, more than standby.max_memory ({state.standby_bytes >> 20} MiB)"
         state.standby_bytes = 0
         state.spare_requested = False

@@ -71,7 +71,6 @@ class Standbys:
             return
 
         stat = procfs.read_stat(child.pid)
-        # A spared process survives the kill at the end of an attempt.
         self._process_tree.exempt_from_kill(child.pid)
         shim_end.setblocking(False)
         self._selector.register(shim_end, selectors.EVENT_READ)
@@ -108,7 +107,7 @@ class Standbys:
 
     def activate(self, request: ActivateRequest, began: Callable[[int, Proc], None]) -> None:
         """Activate all requested standbys or none, and call `began` for each rank. Raises NotReadyError."""
-        if rank_offset := request["first"]:
+        if rank_offset := request["first"]:  # a spare node takes the place of a lost one, and gets its ranks
             self._offset_ranks(rank_offset)
         configs = {int(rank): text for rank, text in request["ranks"].items()}
         for rank in configs:
@@ -117,7 +116,7 @@ class Standbys:
 
         with ExitStack() as stack:
             listener = None
-            if request["port"]:
+            if request["port"]:  # this node hosts the rendezvous store
                 listener = stack.enter_context(_open_listener(request["host"], request["port"]))
             try:
                 for rank, text in configs.items():
@@ -129,7 +128,7 @@ class Standbys:
         for rank in sorted(configs):
             proc = self._by_rank[rank].proc
             self._forget(rank)
-            # The process is no longer spared, and so ends with this attempt.
+            # The process is no longer exempt from the kill at the end of the attempt.
             self._process_tree.take(proc.pid)
             began(rank, proc)
 

@@ -74,6 +74,7 @@ def warn(rank: RankContext, paths: list[str], edited_files: list[str]) -> None:
     if paths and rank.rank == 0:
         names = format_list(paths, 8)
         rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {_HINT}")
+    # `sources` also notices the edit of a file of settings, such as config.yaml, but does not name it here.
     if (edited_files or sources.was_edited()) and rank.rank == 0:
         files = format_list(edited_files, 3) if edited_files else "a file of settings"
         effect = "the resume gives all variables and optimizer settings their saved values"

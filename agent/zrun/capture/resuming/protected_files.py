@@ -1,7 +1,8 @@
 """Protects the files that the loop has written from the set-up of a restart.
 
 A set-up may begin with `shutil.rmtree("out")`, although the resumed loop will not write the earlier epochs' results
-again. So such files are copied first, and put back. A log gets back what it held at zrun's state.
+again. So such files are copied first, and put back. A log is cut to the size that it had when zrun saved its state,
+since the resumed loop writes the later lines again.
 
 This module must not import torch.
 """
@@ -48,9 +49,11 @@ class ProtectedFiles:
     def put_back(self, log_sizes: Mapping[str, int]) -> None:
         """Restore the files that the set-up has replaced or deleted.
 
-        Call once the resume is certain. The writers of a file continue at its end.
+        Call once the resume is certain. `log_sizes` has each log's size at the save.
         """
         sizes = {Path(name).resolve(): size for name, size in log_sizes.items()}
+        # The set-up may have reopened a file. Flush what it has buffered, or that would land in the restored content.
+        # Afterwards, it continues at the restored file's end.
         writers = [buffer for buffer, name in open_files().items() if Path(name).resolve() in self._copies]
         for buffer in writers:
             buffer.flush()

@@ -1,6 +1,6 @@
 """Tracks the steps and phases of Lightning's Trainer, just before Lightning calls the callbacks' hooks.
 
-With several optimizers, Lightning's step number counts each of them.
+Lightning's step number counts the updates of every optimizer. In a GAN, it therefore advances by two for each batch.
 """
 
 import math
@@ -19,7 +19,7 @@ from zrun.watch.steps.framework import framework_steps_of
 _EVALUATIONS: Final = ("sanity_check", "validation", "test", "predict")
 
 restoring: set[int] = set()
-"""The ids of the trainers whose step is not restored yet. Their driver calls `report_training` once it is."""
+"""The ids of the trainers whose step zrun has yet to restore. The restore then calls `report_training` itself."""
 resized_totals: dict[int, int] = {}
 """By the id of a trainer whose global batch has changed: its last step, which Lightning's estimate misses."""
 _metrics: list[LoggedValues] = []
@@ -31,7 +31,7 @@ def report_training(trainer: Any) -> None:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    """Report Lightning's steps, evaluations and saves. `observers.framework_steps` is the rank's source of steps."""
+    """Report Lightning's steps, evaluations and saves."""
     observers = Observers(patches, rank)
     patches.around("call._call_callback_hooks", _Progress(observers).dispatch)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
@@ -101,6 +101,7 @@ class _Progress:
     def _begin_evaluation(self, _trainer: Any) -> None:
         rank = self._observers.rank
         self._earlier_phases.append(rank.phase())
+        # An evaluation in another thread leaves the rank's phase alone, because the training goes on meanwhile.
         if self._observers.training.in_training_thread():
             rank.enter_phase(Phase.EVAL)
 

@@ -92,6 +92,7 @@ class AllWeights:
         gc.collect()  # or a discarded model would be found in one run only
         compiled_graph = torch.fx.GraphModule
         self._models = [weakref.ref(model) for model in live_objects.models() if not isinstance(model, compiled_graph)]
+        # After a search of 0.2 s, the next is due 2 s after its start.
         self._next_search_at = started_at + (time.monotonic() - started_at) / _SEARCH_SHARE
 
     def _without_repeats(self) -> Iterator[_Model]:
@@ -173,6 +174,7 @@ def _describe(module: Any, trained: set[int]) -> _Model:
     }
     tensors |= {f"partition {number}": partition.tensor for number, partition in enumerate(index.partitions)}
 
+    # An engine's optimizer holds the partitions, so `trained` need not have any of the module's parameters.
     has_engine = bool(index.adapters)
     is_trained = has_engine or not trained.isdisjoint(map(id, index.parameters.values()))
     class_name = type(index.modules[""]).__name__  # the root module, inside any wrappers

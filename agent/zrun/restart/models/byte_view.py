@@ -35,17 +35,18 @@ DTYPES: Final[dict[str, torch.dtype]] = {
 """safetensors dtype name -> torch dtype, for the dtypes that this torch version has."""
 _NAME_OF: Final = {dtype: name for name, dtype in DTYPES.items()}
 
-_view = ctypes.pythonapi.PyMemoryView_FromMemory  # views of ctypes arrays have a different item format
+# A memoryview of a ctypes array would have another item format than plain bytes, so use Python's C function.
+_view = ctypes.pythonapi.PyMemoryView_FromMemory
 _view.restype = ctypes.py_object
 _view.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
-_WRITABLE: Final = 0x200
+_WRITABLE: Final = 0x200  # PyBUF_WRITE
 
 if sys.byteorder != "little":  # pragma: no cover - no such machine runs torch today
     raise ImportError("zrun writes tensors in little-endian order; this machine is big-endian")
 
 
 def dtype_name(dtype: torch.dtype, what: str) -> str:
-    """The header name of a dtype; CheckpointError naming `what` where the format has none."""
+    """Return a dtype's safetensors name, such as "BF16". Raises CheckpointError, in which `what` names the tensor."""
     try:
         return _NAME_OF[dtype]
     except KeyError:
@@ -53,7 +54,7 @@ def dtype_name(dtype: torch.dtype, what: str) -> str:
 
 
 def dtype_of(name: str, what: str) -> torch.dtype:
-    """The torch dtype of a header name; CheckpointError naming `what` where this torch lacks it."""
+    """Return the torch dtype of a safetensors name. Raises CheckpointError, in which `what` names the tensor."""
     try:
         return DTYPES[name]
     except KeyError:

@@ -26,7 +26,10 @@ _begun_ids: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()
 
 
 class TrainingMatch(StrEnum):
-    """How this call relates to the *saved* training, to which zrun's newest own state belongs."""
+    """How this call relates to the *saved* training, to which zrun's newest own state belongs.
+
+    `TrainingIdentity.match` has an example of each case.
+    """
 
     CONTINUES = "continues"
     """An earlier attempt began this training, and the script asks only for its newest state."""
@@ -51,6 +54,7 @@ class TrainingIdentity:
         self.continues_earlier_training = False
         """An earlier attempt began this training, and the script asks only for its newest state."""
         self.was_finished = False
+        """An earlier attempt has run this training to its end."""
         self.newest_earlier_path: str | None = None
         """An earlier attempt's newest checkpoint, which the warning names if this call starts over."""
         self.starting_points: set[Path] = set()
@@ -68,18 +72,16 @@ class TrainingIdentity:
         begun_ids = _begun_ids.setdefault(self._tracker, set())
         self._run_check.begin()
 
-        earlier = call_history.read_training_records(
-            self._tracker.entries, self._rank.rank
-        )  # the earlier attempts' trainings
+        earlier_trainings = call_history.read_training_records(self._tracker.entries, self._rank.rank)
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
-        call = call_matching.follow_edits(call, earlier)
-        self._call = call
+        call = call_matching.follow_edits(call, earlier_trainings)
+        self._call = call  # the other methods of the leader need it, and so must be called after this one
 
         # Without a certain match, there may still be several trainings that this call could be.
-        same_training, possible_trainings = call_matching.match(call, earlier, begun_ids)
+        same_training, possible_trainings = call_matching.match(call, earlier_trainings, begun_ids)
         # If the user has changed the model, say, nothing matches. The call is then checked against the interrupted
         # training of the same line, which it replaces.
-        predecessor = same_training or call_matching.find_replaced_training(call, earlier, begun_ids)
+        predecessor = same_training or call_matching.find_replaced_training(call, earlier_trainings, begun_ids)
         self._check_against(predecessor, is_same=same_training is not None)
 
         if same_training is not None:
@@ -117,18 +119,19 @@ class TrainingIdentity:
         if self._tracker is None or self._guard.disabled:
             return None
         begun_ids = _begun_ids[self._tracker]
-        earlier = {
+        earlier_by_id = {
             training.id: training
             for training in call_history.read_training_records(self._tracker.entries, self._rank.rank)
         }
-        state_owner = earlier.get(saved_id or "")
+        state_owner = earlier_by_id.get(saved_id or "")
 
         # There is no state, or this attempt has reached its training, in this call or before.
         if state_owner is None or saved_id in begun_ids:
             return TrainingMatch.CONTINUES if self.continues_earlier_training else TrainingMatch.BEGINS
-        if self.id in earlier:
+        if self.id in earlier_by_id:
+            # An earlier attempt has made this call too, but the saved training is a later one.
             return TrainingMatch.REPEATS
-        return self._match_new_training(state_owner, has_met_earlier=not begun_ids.isdisjoint(earlier))
+        return self._match_new_training(state_owner, has_met_earlier=not begun_ids.isdisjoint(earlier_by_id))
 
     def _match_new_training(self, state_owner: TrainingRecord, *, has_met_earlier: bool) -> TrainingMatch:
         """Relate a call that no earlier attempt has made to the saved training, which this attempt has not reached.
@@ -164,7 +167,8 @@ class TrainingIdentity:
         """Compare this call with the training that it continues (`is_same`) or replaces, if that was interrupted."""
         if predecessor is not None and not predecessor.finished:
             self._run_check.compare_with(self._call, predecessor)
-        # This compares with the training that `compare_with` was given, and does nothing if there was none.
+        # This compares the settings with those of the interrupted predecessor above, and does nothing without one.
+        # A replacing training does not resume, so it gets no warning.
         warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
         self._run_check.compare_settings(self._call.settings, warning if is_same else "")
 
@@ -177,7 +181,7 @@ class TrainingIdentity:
     def give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:
         """Fail this new run if another run of its job file has left this training unfinished, so that one resumes."""
         if self._tracker is None or self._guard.disabled or self._rank.rank != 0:
-            return
+            return  # one rank decides for the job, and only if it has identified the call
         self._run_check.give_way_to_unfinished_run(self._call, optimizer_settings)
 
 
@@ -193,10 +197,10 @@ def _wants_newest_state(call: Call, training: TrainingRecord) -> bool:
     # - the last complete save;
     # - the last complete regular save, if it does not know the names of zrun's extra saves;
     # - the last save that was begun, even if it is incomplete.
-    saved = _completed_saves(training)
-    handler_saves = [entry for entry in saved if entry.get("after_stop")]
-    regular = [entry for entry in saved if not entry.get("extra")]
-    seemingly_newest = (*handler_saves, *saved[-1:], *regular[-1:], *training.checkpoints[-1:])
+    completed = _completed_saves(training)
+    handler_saves = [entry for entry in completed if entry.get("after_stop")]
+    regular = [entry for entry in completed if not entry.get("extra")]
+    seemingly_newest = (*handler_saves, *completed[-1:], *regular[-1:], *training.checkpoints[-1:])
     return Path(call.requested).resolve() in {Path(entry["path"]).resolve() for entry in seemingly_newest}
 
 

@@ -26,6 +26,7 @@ machine. That includes the precision, which scripts choose by GPU.
 _WORD: Final = re.compile(r"[A-Za-z_]{1,32}\d{0,2}[a-z_]{0,8}")
 """Matches a choice such as `cosine` or `adamw_8bit`, but no path or date."""
 _MAX_SETTINGS: Final = 512
+"""Only this many entries of a mapping are read. A change of a later one goes unnoticed."""
 _MAX_GROUPS: Final = 16
 """Only this many of an optimizer's groups count, because a script may have one for each parameter."""
 
@@ -45,6 +46,7 @@ def of_arguments(arguments: Mapping[Any, Any], prefix: str = "") -> dict[str, st
         if plain is None or isinstance(plain, bool) or _is_numeric(plain) or is_word:
             settings[name] = str(plain)
         elif name.count(".") < 3 and isinstance(plain, (Mapping, Namespace)):
+            # The depth is limited, since a mapping may contain itself. Settings below `a.b.c.d` are not compared.
             settings |= of_arguments(vars(plain) if isinstance(plain, Namespace) else plain, f"{name}.")
     return settings
 

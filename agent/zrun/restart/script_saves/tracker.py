@@ -75,7 +75,7 @@ class Tracker:
         # The evidence is which checkpoints this process and the others have read.
         evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier_files)
         self.earlier_output_handler = EarlierOutput(rank, ledger, self.entries, self.handover, evidence.checkpoints)
-        """Renames an output folder whose existence makes the set-up fail. Its `is_set_up_over` marks the end of the set-up."""
+        """Renames an output folder whose existence makes the set-up fail."""
         self.resumption = Resumption(rank, ledger, self.handover, evidence=evidence, output=self.earlier_output_handler)
         """Decides whether the script has loaded its checkpoint. It may first take a few steps, a *warm-up*."""
 
@@ -123,7 +123,7 @@ class Tracker:
 
     @property
     def is_tracking_thread(self) -> bool:
-        """Whether to report this thread's file operations. A `is_forked_child` process, such as a loader worker, does not."""
+        """Whether to report this thread's file operations. A forked child, such as a loader worker, reports none."""
         is_paused = getattr(self._thread, "paused", False)
         return not (self._training.uses_session or self.rank.is_forked_child or self.guard.disabled or is_paused)
 
@@ -167,9 +167,8 @@ class Tracker:
             with self.guard, self.paused():
                 self.resumption.before_update()
 
-        # `unfinished_save_steps` has the steps whose saves may be unfinished. Say that the rank has saved after step 100. Once it
-        # has completed step 101, that save is finished, here and on the ranks that it trains with. The entry
-        # "continued" records that.
+        # Say that the rank has saved after step 100. Once it has completed step 101, that save is finished, here and
+        # on the ranks that it trains with. The entry "continued" records that.
         if not self.recorder.unfinished_save_steps:
             return
         for step in self.recorder.training_continues():

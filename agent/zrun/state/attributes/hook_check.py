@@ -35,8 +35,8 @@ class HookCheck:
 
     def take_counts(self, state: dict[str, Any]) -> None:
         """Remove the counts from a loaded state, and keep them."""
-        # A state has no counts if there were no hooks, or if it is from a release that did not count them. An outline
-        # in any record shows that its release did.
+        # A state has no counts if there were no hooks, or if it is from a release that did not count them. Only
+        # releases that count them write the key "outline" into records. Without either sign, nothing is compared.
         counted = _HOOKS in state or any("outline" in record for record in state.values())
         self._saved_counts = state.pop(_HOOKS, {}) if counted else None
 

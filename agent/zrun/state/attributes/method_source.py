@@ -62,7 +62,8 @@ class MethodSource:
         if function not in self._parsed:
             try:
                 source = inspect.getsource(function.__code__)
-                # Unlike removing the indentation, this also works with strings of several lines.
+                # A method's source is indented, so it parses only inside a block. Removing the indentation instead
+                # would fail if a string of several lines reaches further left.
                 tree = ast.parse(f"if True:\n{textwrap.indent(source, ' ')}")
                 self._parsed[function] = Method(function, tree)
             except (OSError, TypeError, SyntaxError):

@@ -71,7 +71,7 @@ class Packer:
             inside = readings if readings is _Readings.START_OVER else _Readings.UNCHANGED
             return self._pack_dict(value, path, inside)
 
-        # The value may be an owner. Its attributes then have records of their own, so its stand-in only names them.
+        # An owner, such as a Meter in `self.meters`, has a record for each attribute, so its stand-in only names them.
         owner_path = self._survey.paths.get(id(value), "")
         owner = self._survey.owners.get(owner_path)
         if owner is not None:

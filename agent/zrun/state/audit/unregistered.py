@@ -44,7 +44,7 @@ class Unregistered:
         if scheduler_patches is not None:
             around = functools.partial(_scheduler_step, observe)
             for kind in _subclasses(LRScheduler):
-                if "step" in vars(kind):
+                if "step" in vars(kind):  # an override may never call the step() of its base class
                     scheduler_patches.around("LRScheduler.step", around, on=kind)
 
     def close(self) -> None:
@@ -65,7 +65,7 @@ class Unregistered:
         risks = []
         for key, reference in stepped.items():
             if (candidate := reference()) is None:
-                continue
+                continue  # the script has discarded it, so it has no state to lose
             if key in self._saved():
                 self._judged[key] = candidate
             elif key in self._seen_once or self._trains_a_model(candidate):
@@ -89,8 +89,8 @@ class Unregistered:
             for name in attributes.keys() & usage_of(type(owner)).restored_names:
                 for member in _members(attributes[name]):
                     # A scheduler's load method may mention its optimizer, but does not restore that optimizer's state.
-                    scheduled = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)
-                    if hasattr(type(member), "state_dict") and not scheduled and id(member) not in saved:
+                    is_schedulers_optimizer = isinstance(owner, LRScheduler) and isinstance(member, Optimizer)
+                    if hasattr(type(member), "state_dict") and not is_schedulers_optimizer and id(member) not in saved:
                         saved.add(id(member))
                         owners.append(member)
         return saved
@@ -118,8 +118,9 @@ def _subclasses(kind: type[object]) -> Iterator[Any]:
 def _scheduler_step(
     observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    # step(epoch) computes the rate from its argument, so it needs no saved state. ReduceLROnPlateau's is a metric.
-    stateless = any(value is not None for value in (*args, *kwargs.values()))
-    if not stateless or isinstance(scheduler, ReduceLROnPlateau):
+    # A plain step() advances the scheduler's state. step(epoch) computes the rate from its argument, and needs no saved
+    # state. ReduceLROnPlateau is the exception: its argument is a metric, whose best value it remembers.
+    has_argument = any(value is not None for value in (*args, *kwargs.values()))
+    if not has_argument or isinstance(scheduler, ReduceLROnPlateau):
         observe(scheduler)
     return original(scheduler, *args, **kwargs)

@@ -68,6 +68,7 @@ class Usage:
             for name, member in vars(base).items()
             if isinstance(member, cached_property)
         }
+        # A stream's `self.position += 1` is its position. The same in `__getitem__` is a counter, and no cache.
         streamed = _assigned(self._reachable(["stream", "__iter__", "__next__"]), counters=True)
         return frozenset(lazy | streamed | _assigned(self._reachable(_READERS), counters=False))
 

@@ -25,6 +25,7 @@ END: Final = object()
 _MAX_DRAWN_BATCHES: Final = 1_000_000
 """A longer sampler is treated as endless, and drawn in chunks."""
 _CHUNK: Final = 64
+"""The number of batches that are drawn at a time from an endless sampler."""
 _UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
 
 
@@ -115,6 +116,7 @@ class IndexedPass:
         self._look_ahead.begin_read()
         if not self._wrapper_name:
             batch = self._start_and_read() if self._batches is None else next(self._batches, END)
+            # If the loader ends while the sampler has batches left, the epoch would silently be cut short.
             if batch is END and self._look_ahead.upcoming is not None:
                 raise RuntimeError("the dataset or collate_fn raised StopIteration")
             self._look_ahead.end_read()
@@ -128,7 +130,7 @@ class IndexedPass:
         finally:
             delivery_hook.remove()
 
-        if not self._is_feeding:
+        if not self._is_feeding:  # as with a wrapper that has called iter(loader) in its constructor
             raise UsageError(f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
         if batch is END and self._look_ahead.upcoming is not None:
             raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
@@ -204,6 +206,7 @@ class IndexedPass:
         generators = PrivateRng(plan.order_seeds)
         for position in count():
             if not drawn:
+                # Draw an endless sampler's next chunk. A finite sampler yields nothing here, which ends the pass.
                 with generators.use() if self._is_training_thread() else nullcontext():
                     drawn.extend(islice(order, _CHUNK))
                 if not drawn:
@@ -219,6 +222,7 @@ class IndexedPass:
         The wrapper may augment the batch, and the result must not depend on how far it has read ahead.
         """
         batch = original(batches)
+        # The hook sees the iterators of all DataLoaders, so ignore those over another dataset.
         if self._is_training_thread() and batches._dataset is self._dataloader.dataset and self._undelivered:  # noqa: SLF001
             # The negative position gives a seed that differs from those of the dataset's reads.
             seed_sample(self._plan.seed(-1 - self._undelivered.popleft()))

@@ -33,18 +33,17 @@ def reads_per_batch(loader: Any, base: Any) -> int | None:
     if loader is base:
         return 1
     if getattr(loader, "skip_batches", 0):
-        return None
+        return None  # after `skip_first_batches`, the wrapper also reads batches that it does not yield
     if _is_accelerates(loader, "DataLoaderShard"):
         return 1
     if not is_dispatcher(loader):
-        return None
+        return None  # some other wrapper, such as the script's own prefetcher
 
-    # A dispatcher reads only on rank 0: one batch that the ranks split or share, or else one batch for each rank.
     if loader.state.process_index:
-        return 0
+        return 0  # a dispatcher reads only on rank 0
     if loader.split_batches or getattr(loader, "submesh_tp", None):
-        return 1
-    return int(loader.state.num_processes)
+        return 1  # the ranks split one batch, or share it under tensor parallelism
+    return int(loader.state.num_processes)  # one batch for each rank
 
 
 def _sets_epoch(loader: Any) -> bool:
@@ -86,12 +85,13 @@ class Padding:
             self.packed.append(packing.pack(rows))
             self.missing_rows -= count
         else:
-            # The batch has no tensors, or they are too large: save no padding at all.
+            # The batch has no tensors, or they are too large, so no padding is saved. After a seek, the dispatcher
+            # then fills up the last batch with other samples.
             self.packed = []
             self.missing_rows = 0
 
     def as_round(self, reads: int) -> list[Any]:
-        """Return the samples as that many batches, of which the last may be empty."""
+        """Return the samples as `reads` batches. If they came from fewer, empty batches make up the number."""
         batches = [packing.unpack(text) for text in self.packed]
         if not batches:
             return []

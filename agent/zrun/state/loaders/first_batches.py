@@ -65,12 +65,14 @@ class FirstBatches:
         return {"layout": self._layout(), "digests": self._earlier or self._digests()}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Take the earlier digests, if they are complete and from the same numbers of ranks and workers."""
         if state and state["layout"] == self._layout() and len(state["digests"]) == COMPARED_BATCHES:
             self._earlier = state["digests"]
 
     def have_other_order(self) -> bool:
+        """Return whether this pass has begun with other samples than the earlier attempt's."""
         if not self._earlier or len(self._batches) < COMPARED_BATCHES:
-            return False
+            return False  # without evidence, the resume reads on to the saved position
         return not _show_same_order(self._earlier, self._digests())
 
     def _layout(self) -> list[int]:

@@ -26,12 +26,16 @@ class SteppedSchedule(Schedule):
         self._built_groups = self._read_groups()
 
     def move(self, target: int, end: int | None) -> bool:
+        """Continue near the count `target`, of `end` in all. Return False if no point there has the saved rate.
+
+        A *count* is the number of the scheduler's steps. In the module's example, `target` is 200 and `end` is 500.
+        """
         saved_state = _copy(self.scheduler.state_dict())
         saved_groups = self._read_groups()
         is_moved = False
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # about steps without the optimizer's
+                warnings.simplefilter("ignore")  # torch warns if a scheduler steps before its optimizer
                 # A scheduler that was built at a later count than 0 cannot be rewound.
                 is_moved = not self._built_count and self._step_to_rate(target, end, saved_state, saved_groups)
         finally:
@@ -51,7 +55,8 @@ class SteppedSchedule(Schedule):
         self._rewind(saved_state, saved_groups)
         distance = find_point(self._step_until, saved_rate, counts, target)
 
-        # If the old count still gives the saved state, the schedule ignores the training's length, and stays there.
+        # A schedule that ignores the training's length, such as a StepLR with a fixed step size, reaches the saved
+        # state at the old count again. It stays there.
         self._rewind(saved_state, saved_groups)
         if self._reaches(old_count, saved_rate) and self.scheduler.state_dict() == saved_state:
             return True

@@ -43,15 +43,15 @@ class ReplayLoop(Loop):
 
         # The job skips its quarantined batches, but this one must be read even if it is among them. It may be listed by
         # its id, or by its ordinal alone.
-        left_out = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
-        loader.seek(batch.ordinal - 1, left_out, self._request["ended"])
+        skipped_batches = {*self.context.settings.quarantined} - {str(batch), any_batch_at(batch.ordinal)}
+        loader.seek(batch.ordinal - 1, skipped_batches, self._request["ended"])
         if (actual := loader.batch_id(batch.ordinal)) != batch:
             raise SystemExit(  # the mistake is on the command line, so the script's traceback would not help
                 f"zrun: batch {batch.ordinal} now has the id {actual}, not {batch}\n"
                 "  check the id, or restore the data, order, seed and global batch size of the original run"
             )
         # Skipped batches take no step. If batch 3 was skipped, 8 steps are complete before batch 10.
-        self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, left_out)
+        self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, skipped_batches)
 
     def begin_step(self) -> Any:
         """Announce the batch, and with `debug` break at the script's next line."""

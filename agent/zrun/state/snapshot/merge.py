@@ -21,7 +21,7 @@ class _ListedSlot(NamedTuple):
     file: str
     checksum: str
     is_sparse: bool
-    """The slot is a backup of another node's, and leaves out the replicated shards."""
+    """The slot is a mirror of another node's. It leaves out the shards that other hosts have too, as under DDP."""
 
 
 def describe_node(memory: SnapshotIndex, key: SnapshotKey, node: int) -> dict[str, Any]:

@@ -35,7 +35,10 @@ class SnapshotShare:
 def find_share(
     state: CapturedState, rank: int, neighbours: frozenset[int], host_ranks: frozenset[int]
 ) -> SnapshotShare:
-    """Return the share of `rank`. `host_ranks` has its neighbours, and the ranks of other nodes on the same host."""
+    """Return the share of `rank`.
+
+    A *host* is a machine, which usually is one node but may run several. `host_ranks` has the ranks of all of them.
+    """
     indices = []
     own_shards = []
     left_to_neighbours = []
@@ -96,7 +99,7 @@ def _choose_holders(state: CapturedState, own_rank: int, neighbours: Container[i
 def _on_other_hosts(equal: Sequence[Ranks], host_ranks: frozenset[int]) -> dict[Ranks, list[int]]:
     """Group the positions in `equal` by their ranks, and keep the groups that reach beyond this host.
 
-    On a host with ranks 0 and 1, [{0, 2}, {0, 1}, {0, 2}] gives {{0, 2}: [0, 2]}.
+    On a host with ranks 4 and 5, [{4, 8}, {4, 5}, {4, 8}] gives {{4, 8}: [0, 2]}.
     """
     groups: dict[Ranks, list[int]] = {}
     for position, ranks in enumerate(equal):

@@ -66,6 +66,7 @@ def find_failed_write(errors: Sequence[BaseException], target: object = None) ->
         if target is None and _FINDING in vars(error):
             return FailedWrite(*vars(error)[_FINDING])
 
+    # Prefer an error that says that the disk is full. One without an errno needs the probe below.
     suspects = [error for error in errors if _reports_full_disk(message_of(error))]
     is_full = bool(suspects)
     if not is_full:
@@ -110,6 +111,7 @@ def describe(errors: Sequence[BaseException]) -> dict[str, Any]:
         return fields
     fields["code"] = ErrorCode.WRITE_FAILED
     if write.file is not None:
+        # The probe beside the file has shown no lack of space, so the storage is taken to be unreachable.
         fields["outage"] = Outage.STORAGE
     return fields
 

@@ -33,9 +33,9 @@ def describe_step(rank: RankContext) -> dict[str, Any]:
     completed = 0 if training is None else training.step
     has_batch = rank.part(StepData).describe_batch() is not None  # the script has a batch that it is training on
 
-    # A plain loop's heartbeat shows step 6 as soon as step 5 is counted. `rank.is_heartbeat_ahead` says that zrun has not seen 6
-    # begin, so the error belongs to 5. But if the script has a new batch, 6 has begun unseen. That happens with a
-    # prefetcher, which hands out its last batch when the DataLoader has already reported the end of the epoch.
+    # A plain loop's heartbeat is ahead: it shows step 6 as soon as step 5 is counted. Until zrun sees 6 begin, an error
+    # belongs to 5. But if the script has a new batch, 6 has begun unseen. That happens with a prefetcher, which hands
+    # out its last batch when the DataLoader has already reported the end of the epoch.
     if step and rank.is_heartbeat_ahead and not has_batch:
         step -= 1
 

@@ -62,21 +62,22 @@ class LoaderRoles:
             return LoaderRole.EVALUATION
         if self._training.source is StepSource.FRAMEWORK:
             if _is_in_callback():
-                return LoaderRole.EVALUATION
+                return LoaderRole.EVALUATION  # such as a callback that scores a loader of its own
             return LoaderRole.TRAINING if record.in_training_thread else LoaderRole.UNKNOWN
 
         if current.is_trained_on:
             return LoaderRole.TRAINING
 
-        # Had the script trained on this pass, it would have done so within the loader's lead.
-        trained = self.rounds.trained_loaders.get(current.dataset_name)
-        lead = _USUAL_LEAD if trained is None else trained.reads_before_training
+        # Had the script trained on this pass, it would have done so within the loader's lead. That holds only for a
+        # pass that follows some training: before that, a resumed script may read many batches just to skip them.
+        trained_loader = self.rounds.trained_loaders.get(current.dataset_name)
+        lead = _USUAL_LEAD if trained_loader is None else trained_loader.reads_before_training
         if current.follows_training and current.read_count >= lead:
             return LoaderRole.EVALUATION
-        if trained is None:
+        if trained_loader is None:
             return LoaderRole.UNKNOWN
         # This dataset has been trained on. If that loader still exists, a second one over it is for evaluation.
-        sampler = trained.sampler_ref()
+        sampler = trained_loader.sampler_ref()
         is_other_loader = sampler is not None and sampler is not current.sampler_ref()
         return LoaderRole.EVALUATION if is_other_loader else LoaderRole.TRAINING
 

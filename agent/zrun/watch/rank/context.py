@@ -6,9 +6,11 @@ so that it cannot report as the rank. Without an agent, reporting does nothing. 
 
 A rank reaches its agent in three ways:
 
-    heartbeat   shared memory with its current step, phase and flags, which also brings the agent's requests
-    notes       a file of events, such as warnings and error reports
-    spools      its stdout and stderr, with *markers* that tell the log which step and batch the next lines are from
+    heartbeat        shared memory with its current step, phase and flags, which also brings the agent's requests
+    event_writer     a file of events, such as warnings and error reports
+    output_streams   its stdout and stderr, with *markers* that say which step and batch the next lines are from
+
+The output is collected in *spools*, the files from which the agent makes the logs.
 """
 
 import contextlib
@@ -60,7 +62,7 @@ class RankContext:
     heartbeat: HeartbeatWriter | None = None
     event_writer: RankEventWriter | None = None
     output_streams: dict[int, MarkedStream] = field(default_factory=dict)
-    """The channels behind fd 1 and 2. Step markers are never written to other files."""
+    """stdout and stderr, by file descriptor. Step markers are never written to other files."""
     stderr_spool: Path | None = None
     """Warnings go here directly. The console gets them from the job's status, and they are not the script's output."""
 
@@ -185,7 +187,7 @@ class RankContext:
         The marker before it lets the console and the log begin a new line, if the script has left one unfinished.
         It bypasses whatever the script has put in place of `sys.stderr`, such as a copy to its own log.
         """
-        # 2 is the file descriptor of stderr.
+        # 2 is stderr. Without an agent, or if the script has redirected it, nothing would remove a marker again.
         if 2 not in self.output_streams or not self.output_streams[2].is_connected:
             _print(message)
             return
@@ -280,17 +282,17 @@ class RankContext:
     @contextlib.contextmanager
     def counting_as_overhead(self) -> Iterator[None]:
         """Count the block's duration as zrun's overhead, and not as the script's time."""
-        time_account = self.heartbeat.time_keeper if self.heartbeat is not None else None
-        mark = time_account.mark() if time_account is not None else 0.0
+        time_keeper = self.heartbeat.time_keeper if self.heartbeat is not None else None
+        start = time_keeper.mark() if time_keeper is not None else 0.0
         yield
-        if time_account is not None:
-            time_account.add_time_since(Part.ZRUN, mark)
+        if time_keeper is not None:
+            time_keeper.add_time_since(Part.ZRUN, start)
 
     # The current step and batch
     #
     # Both are published twice: in the heartbeat, and by a marker in the output. The two may differ for a moment:
     #
-    #     call               heartbeat   output belongs to   ahead
+    #     call               heartbeat   output belongs to   is_heartbeat_ahead
     #     announce_step(8)   step 8      step 7              True
     #     begin_step(8)      step 8      step 8              False
 
@@ -331,11 +333,11 @@ class RankContext:
         if step_and_batch != self._last_marker:
             self._last_marker = step_and_batch
             marker = encode_mark(*step_and_batch, at)
-            marked_channel = None
+            marked_destination = None
             for stream in self.output_streams.values():
-                # stdout and stderr may share one channel.
-                if stream.identity != marked_channel and stream.mark(marker):
-                    marked_channel = stream.identity
+                # stdout and stderr may have the same destination, which needs the marker only once.
+                if stream.identity != marked_destination and stream.mark(marker):
+                    marked_destination = stream.identity
 
     # Periodic checks
 

@@ -31,7 +31,7 @@ def _parse_all(texts: Iterable[bytes]) -> list[Any]:
 
 
 def extend_runs(runs: list[int], later: list[int]) -> None:
-    """Append runs of ranks, and join the two in the middle if they touch."""
+    """Append runs of ranks, and join the two in the middle if they touch: [0, 2] and [2, 3, 5, 6] give [0, 3, 5, 6]."""
     if runs and runs[-1] == later[0]:
         runs[-1:] = later[1:]
     else:

@@ -24,7 +24,7 @@ FINAL_CODES_IN_SLURM: Final = FINAL_CODES - {Exit.UNREACHABLE}
 PAUSE_S: Final = (0.2, 10.0)
 """The shortest and the longest pause before a restart."""
 LIVED_S: Final = 30.0
-"""After an agent has lived this long, the pauses begin anew."""
+"""After an agent has lived this long, the next pause is the shortest again."""
 
 
 def respawn(argv: list[str], run_dir: Path | None = None) -> int:

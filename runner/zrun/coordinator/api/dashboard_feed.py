@@ -42,7 +42,6 @@ class DashboardFeed:
     def history_json(self, job: JobRecord) -> tuple[int, str]:
         """Return the number of the job's latest event, and its history as JSON."""
         cached = self._history_cache.get(job.id)
-        # `last_event_number` is the number of the newest event that the job's machine has handled.
         if cached is None or cached[0] != job.last_event_number:
             cached = self._history_cache[job.id] = (job.last_event_number, _to_json(job.views.history()))
         return cached
@@ -51,7 +50,7 @@ class DashboardFeed:
         """Build the live update: the ranks' progress, the current warnings and the charts' newest point."""
         view = live_view(job.state, self._cluster.clock.now(), self._collect_reports(job))
         stragglers = [] if job.state.has_ended else job.watchdog_state.straggler_detector.current
-        # `timeout_conflict_warning` is a warning that the script's collective timeout would expire before the watchdog acts.
+        # In a conflict, the script's collective timeout would expire before the watchdog acts.
         timeout_conflicts = (
             [job.watchdog_state.timeout_conflict_warning]
             if job.watchdog_state.timeout_conflict_warning and not job.state.has_ended
@@ -87,7 +86,7 @@ class DashboardFeed:
         table = self._cluster.node_table.nodes
         node_entries = [table[name] for name in assigned if name in table]
         latest_reports = [node_entry.job(job.id) for node_entry in node_entries]
-        # Once the ranks have gone, the latest report has no rows. `last_report_with_rows` returns the last one that had any.
+        # Once the ranks have gone, the latest report has no rows, so some figures come from an earlier one.
         reports_with_rows = [node_entry.last_report_with_rows(job.id) for node_entry in node_entries]
         snapshots = [
             (report.memory.step, report.memory.bytes) if report and report.memory else None for report in latest_reports
@@ -127,14 +126,16 @@ class DashboardFeed:
             rows = report_with_rows.rows
 
         member = job.state.nodes.get(name)
-        is_silent = not job.state.has_ended and (not node_entry.connected or (member is not None and member.silent))
+        is_unreachable = not job.state.has_ended and (
+            not node_entry.connected or (member is not None and member.silent)
+        )
         since_last_report_s = max(0.0, self._cluster.clock.now() - node_entry.reported_at_machine_time)
-        return NodeRows(name, rows, since_last_report_s, is_silent, planned)
+        return NodeRows(name, rows, since_last_report_s, is_unreachable, planned)
 
     def _node(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources.
 
-        `faults` counts the recent faults attributed to it, and `why_node_unavailable` says why no attempt may start there.
+        `faults` counts the recent faults attributed to it, and `closed` says why no attempt may start there.
         """
         cluster = self._cluster
         now = self._cluster.clock.now()

@@ -13,9 +13,10 @@ from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
 
 LARGEST_TEXT: Final = 256 << 10
+"""Only this many bytes of a file are read. The rest is not shown."""
 _RANK: Final = re.compile(r"rank-(\d+)(\.[a-z-]+)*")
 _TAKEN: Final = re.compile(r"\d{8}-\d{6}-\d{3}")
-"""The name of a capture's directory, which is the time of its request."""
+"""A *capture* is the stacks from one request. Its directory is named by the time, as in 20260131-235959-123."""
 _ADDRESS: Final = re.compile(r"0x[0-9a-f]{4,}")
 
 

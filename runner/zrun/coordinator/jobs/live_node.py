@@ -14,15 +14,19 @@ def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over
     report = node_entry.job(job)
     report_with_rows = node_entry.last_report_with_rows(job)
     # The metrics and warnings stay current for as long as the node reports on the job.
-    shown_report = report_with_rows if over and report is None else report
+    report_for_metrics = report_with_rows if over and report is None else report
 
     total_steps = report.total_steps if report else 0
     if not total_steps and report_with_rows:
         total_steps = report_with_rows.total_steps
 
     # A rank's account says on what it has spent its time.
-    timed_report = report_with_rows if over else report
-    accounts = unpack_accounts(timed_report.accounts) if timed_report and timed_report.attempt == attempt else {}
+    report_for_accounts = report_with_rows if over else report
+    accounts = (
+        unpack_accounts(report_for_accounts.accounts)
+        if report_for_accounts and report_for_accounts.attempt == attempt
+        else {}
+    )
 
     return LiveNode(
         time_accounts=accounts,
@@ -30,9 +34,9 @@ def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over
         connected=node_entry.connected,
         rows=node_entry.last_rows(job, attempt) if over else node_entry.rows_of(job, attempt),
         total_steps=total_steps,
-        metrics=shown_report.metrics if shown_report else {},
+        metrics=report_for_metrics.metrics if report_for_metrics else {},
         phase_names=node_entry.phase_names(job),
-        warnings=shown_report.warnings if shown_report else (),
+        warnings=report_for_metrics.warnings if report_for_metrics else (),
         collective_positions=node_entry.collective_positions(job),
         left_behind=report.left_behind if report else (),
         host=node_entry.vitals.host,

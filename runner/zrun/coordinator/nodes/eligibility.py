@@ -26,7 +26,6 @@ SKEW_GRACE_S: Final = 2.0
 
 def unavailable_reason(node_entry: NodeEntry, roster: NodeRegistry, now: float, silence: float) -> str:
     """Return why no job may start on the node, or an empty string. The text is stable while the cause persists."""
-    # `roster.quarantine_reason` returns why the node is quarantined, and `health_problem` is the last result of `check_health`.
     return (
         absence_reason(node_entry, silence)
         or roster.quarantine_reason(node_entry.node, now)
@@ -37,7 +36,7 @@ def unavailable_reason(node_entry: NodeEntry, roster: NodeRegistry, now: float, 
 def absence_reason(node_entry: NodeEntry, silence: float) -> str:
     """Return a reason if the node is unresponsive or about to leave."""
     if node_entry.report is None:
-        return ""
+        return ""  # without a first report, there is no silence to measure
     if silence - node_entry.reported_at >= SILENT_S:
         return "not responding"
     return "it is leaving or has left" if node_entry.report.leaving_in_s is not None else ""

@@ -53,7 +53,7 @@ class HeartbeatState:
     # Its collectives
     collectives_entered: int
     collectives_finished: int
-    """The rank has entered `collectives_entered` collectives, and has left all up to this number."""
+    """The rank has left all collectives up to this number."""
     coll_entered_at: float
     coll_left_at: float
     coll_bytes: int
@@ -69,7 +69,7 @@ class HeartbeatState:
     """The size of the buffers into which the rank copies its state for a save."""
     state_bytes: int = 0
     device_wait: float = 0.0
-    """One plus the share of a step in which the GPU waits for other ranks; -1 if unknown, 0 for host collectives."""
+    """1.25 if the GPU waits for other ranks for 25% of a step. It is -1 if unknown, and 0 for host collectives."""
     device_status: DeviceStatus | None = None
     gpu_memory: layout.GpuMemory | None = None
     time_account: Account | None = None
@@ -96,6 +96,7 @@ class CollectiveRecord:
     """One of the last 64 collectives of a rank; `left_at` 0.0 while inside."""
 
     sequence: int
+    """Its number among the rank's collectives of all groups."""
     op: str
     group: int
     bytes: int
@@ -216,10 +217,10 @@ class HeartbeatReader:
         return parse_object(raw) if self._u32(layout.METRICS_LOCK) == lock else {}
 
     def _device_status(self) -> DeviceStatus | None:
-        """Return the device's status, or None unless it was sampled since the host last moved."""
+        """Return the device's status, or None if it is older than the rank's latest progress or collective."""
         lock = self._u64(layout.DEVICE_LOCK)
         if not lock or lock & 1:
-            return None
+            return None  # it was never written, or is being written
         status = DeviceStatus.unpack(self._map[layout.DEVICE_STATUS : layout.DEVICE_STATUS + PACKED_SIZE])
         is_current = status.host_moved_at == max(self._f64(layout.PROGRESS_AT), self._f64(layout.COLL_ENTERED_AT))
         return status if is_current and self._u64(layout.DEVICE_LOCK) == lock else None
@@ -227,9 +228,9 @@ class HeartbeatReader:
     def read_recent_collectives(self) -> list[CollectiveRecord]:
         """Return the rank's recent collectives, oldest first."""
         # When the ring overwrites a group's oldest unfinished collective, the rank keeps that in an extra slot.
-        lost = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))
+        overwritten = self._records(layout.OLDEST_AT, layout.OLDEST_SLOTS, after=self._u64(layout.COLL_DONE))
         latest = self._records(layout.RING_AT, layout.RING_SLOTS, after=0)
-        return sorted([*lost, *latest], key=lambda record: record.sequence)
+        return sorted([*overwritten, *latest], key=lambda record: record.sequence)
 
     def _records(self, start: int, slots: int, after: int) -> Iterator[CollectiveRecord]:
         """Yield the records in these slots whose sequence number is above `after`. An unused slot has number 0."""

@@ -26,7 +26,6 @@ class ResourceRequest:
     """The resources needed on each node."""
     min_nodes: int
     max_nodes: int
-    """`min_nodes` and `max_nodes` are the job's range of nodes."""
     is_waiting_for_nodes: bool
     """The job has no active attempt and is waiting for nodes."""
     nodes_in_use: Mapping[str, Devices] = field(default_factory=dict)
@@ -114,7 +113,6 @@ class _Allocator:
     def _eligible_nodes(self, request: ResourceRequest) -> list[str]:
         """Return eligible nodes: previous offers first, then partly used nodes so that empty ones stay free."""
         job_nodes = self._nodes_by_job[request.job]
-        # A node is `is_exclusive` if one job has exclusive use of it.
         eligible_nodes = [
             node
             for node, remaining in self._remaining.items()
@@ -183,7 +181,7 @@ class _Reservation:
         self, request: ResourceRequest, capacities: Sequence[NodeCapacity], later: Sequence[ResourceRequest]
     ) -> None:
         self._waiting = request
-        # A `unavailable_reason` node accepts no job now. It still counts if it is `is_expected_back`, that is, only briefly unavailable.
+        # A node that is only briefly unavailable counts too, because the job is going to wait anyway.
         self._remaining = {
             capacity.node: FreeCapacity.of(capacity)
             for capacity in capacities

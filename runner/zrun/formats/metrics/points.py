@@ -41,7 +41,10 @@ class Summary:
 
 @dataclass(slots=True)
 class Point:
-    """The values of one attempt in one interval. `x` and `at` are the position and time of the latest."""
+    """The values of one attempt in one interval of a chart's horizontal axis, such as steps 8 to 11.
+
+    `x` is the latest value's position on that axis, and `at` is its time.
+    """
 
     attempt: int
     x: float
@@ -55,6 +58,7 @@ class Points:
     def __init__(self, width: float = 1.0) -> None:
         self.width = width
         self._points: dict[tuple[int, int], Point] = {}
+        """By attempt and number of the interval. With a width of 4, step 9 is in interval 2."""
 
     def add(self, attempt: int, x: float, at: float, values: Mapping[str, Summary]) -> None:
         self._merge(attempt, x, at, values)

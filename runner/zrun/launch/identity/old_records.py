@@ -73,7 +73,7 @@ def changed_variables(
         left_out: The variables that were not recorded because their values looked new.
 
     """
-    # Begin with the recorded variables that are no longer set. `identifying_variables` drops those that today's rules ignore.
+    # Begin with the recorded variables that still count by today's rules, but are no longer set.
     changed = identifying_variables(dict.fromkeys(recorded, "")).keys() - now.keys()
     for name, value in now.items():
         if name in left_out:
@@ -81,6 +81,7 @@ def changed_variables(
             # unless it names a file that the command has written, whose content may differ.
             is_same = value.shape != value.text and not value.is_written
         else:
+            # A change of a variable that was never recorded, such as NCCL_DEBUG, cannot be seen, and is accepted.
             is_same = bool(_UNRECORDED.fullmatch(name)) or recorded.get(name) == digest([job, value.text])
         if not is_same:
             changed.add(name)

@@ -29,8 +29,9 @@ def check_checkpoints(
 ) -> None:
     """Validate an external checkpoint directory before launch, sooner than the ranks could.
 
-    `job` is the run being resumed, or None for a new one. An object store is accessed with the job's `variables`, and
-    not checked if they are None. `advise` says how to resume a given run, or returns "" if that is impossible.
+    `job` is the id of the run being resumed, or None for a new one, and `name` is the name that a job's runs share.
+    An object store is accessed with the job's `variables`, and not checked if they are None. `advise` says how to
+    resume a given run, or returns "" if that is impossible.
 
     Raises UsageError if the store is unreachable or read-only, or if the directory contains another run's checkpoints
     and neither `fresh` nor a resume path is given.
@@ -59,6 +60,7 @@ def check_checkpoints(
         raise UsageError(
             f"checkpoint.dir {directory} holds checkpoints of {', '.join(other_names)}, not of {name}", alternatives
         )
+    # Any foreign checkpoint is now from another run of the same name. With `resume: never`, none would be loaded.
     if foreign and checkpoint.resume == "auto":
         newest_job = max(foreign, key=lambda save: str(save["saved_at"]))["job"]
         advice = advise(newest_job) if advise else f"resume that run with `zrun resume {newest_job}`"

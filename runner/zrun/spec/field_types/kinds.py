@@ -49,7 +49,10 @@ class Kind(ABC):
 
     @abstractmethod
     def read(self, node: Node, path: str, problems: Problems) -> Any:
-        """Return the parsed value, or BAD after adding at least one problem."""
+        """Return the value of a YAML node, or BAD after adding at least one problem.
+
+        `path` names the field in messages, as in `checkpoint.dir`.
+        """
 
     @abstractmethod
     def show(self, value: Any) -> Any:
@@ -146,7 +149,7 @@ def choice(*words: str) -> ScalarKind:
 def suggest_closest(text: str, words: Sequence[str]) -> str:
     """Return a "did you mean" suggestion, or an empty string."""
     if len(text) > 64:
-        return ""
+        return ""  # too long to be a misspelled word
     matches = difflib.get_close_matches(text.lower(), words, n=1, cutoff=0.6)
     return f"did you mean {matches[0]}?" if matches else ""
 
@@ -184,7 +187,6 @@ class MapOf(Kind):
     """The JSON schema of a name."""
     expects: str = "a block of names and values"
     default_entries: Callable[[], dict[str, Any]] = dict
-    """Returns the default entries."""
 
     def read(self, node: Node, path: str, problems: Problems) -> Any:
         if isinstance(node, Scalar) and node.empty:

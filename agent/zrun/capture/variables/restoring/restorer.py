@@ -33,6 +33,7 @@ _IMMUTABLE: Final = frozenset({Kind.TUPLE, Kind.METHOD, Kind.PARTIAL, Kind.ARRAY
 _MADE_FROM_ITEMS: Final = _IMMUTABLE | {Kind.TENSOR, Kind.SHARDED, Kind.PASS}
 _WITH_MEMORY: Final = frozenset({Kind.STORAGE, Kind.ARRAY, Kind.BUFFER})
 _COMPLETE_WHEN_MADE: Final = _WITH_MEMORY | {Kind.UNCHANGED, Kind.TEXT}
+"""These need no Filler afterwards."""
 
 
 class RestorerHost(Protocol):
@@ -126,6 +127,7 @@ class GraphRestorer:
             return self._with_memory(node, live, view)
         if kind in _MADE_FROM_ITEMS:
             items = self.resolve_items(node, view)
+            # Without one of its items, the value cannot be made. The live one stays, and the comparison reports it.
             return live if items is None else self._from_items(node, live, view, items)
 
         is_frozen = type(live) is frozenset and kind == Kind.SET  # it cannot be changed in place
@@ -134,7 +136,7 @@ class GraphRestorer:
 
     def _with_memory(self, node: Node, live: Any, view: View | None) -> Any:
         """Restore a storage, a NumPy array or a buffer."""
-        if "within" in node:  # its memory lay inside another node's
+        if "within" in node:  # its memory lay inside another node's, as after `torch.from_numpy(array)`
             owner_index, _ = node["within"]
             if (owner := self.value_of(owner_index)) is not MISSING:
                 return memory.restore_within(node, live, view, owner, self._viewer)
@@ -183,6 +185,7 @@ class GraphRestorer:
 
             value = self._values[index]
             paired = self.pairing.pairs.get(index)
+            # The paired view describes the value only if `_make` has kept the live one.
             if paired is not None and paired.value is value:
                 filler.fill(node, value, paired.view, is_new=False)
             else:

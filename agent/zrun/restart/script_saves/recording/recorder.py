@@ -1,7 +1,7 @@
 """Records this process's saves in the *ledger*, the append-only log from which later attempts learn of them.
 
 A *save* is all the files that the ranks write between two steps. For one after step 100, the ledger may get the event
-`made` for the folder out/step-100, and `save_ids_by_path` for each file in it.
+`made` for the folder out/step-100, and `written` for each file in it.
 
 A file's `Kind` is STATE for training state, AUXILIARY for a file that accompanies a checkpoint, or OTHER. OTHER is 0,
 so `if kind` asks whether the file can be part of a save.
@@ -29,7 +29,7 @@ from zrun.watch.steps.training import training_of
 class SaveRecorder:
     """Decides which new files and folders belong to a save, and to that of which step. Any thread may call it.
 
-    `resumption` knows whether the script has `has_taken_step` yet, and which save it has loaded.
+    `resumption` knows whether the script has taken a step yet, and which save it has loaded.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class SaveRecorder:
         self.save_ids_by_path: dict[Path, SaveId | None] = {}
         """For each file that this process has saved, the attempt and step of its weights, or None if unknown."""
         self.unfinished_save_steps: set[int] = set()
-        """The steps whose saves may be unfinished. One after step 100 is open at least until step 101 is complete."""
+        """A save after step 100 stays in here at least until step 101 is complete."""
         self.open_save = OpenSave(rank)
         """Shows the agent that a save is in progress."""
         self._state_folder: Path | None = None
@@ -78,9 +78,11 @@ class SaveRecorder:
         """
         if not self.is_tracked(path):
             return
+        # A file that means nothing by itself may still belong to the checkpoint beside which it is written.
         if not kind and path.parent == self._state_folder and file_types.may_accompany(path):
             kind = Kind.AUXILIARY
 
+        # A process without steps of its own may save what its workers have trained, as after `mp.spawn`.
         has_trained = self._resumption.has_taken_step or (
             kind is Kind.STATE and self._resumption.workers_have_stepped()
         )
@@ -134,7 +136,10 @@ class SaveRecorder:
     # The files of `dcp.async_save` belong to the step of the call, however late they are written.
 
     def begin_async_save(self, folder: Path) -> AsyncSave | None:
-        """Call before the state is staged. Returns None if the save is not followed."""
+        """Call before the state is staged. Returns None if the save is not followed, and its files get no fixed step.
+
+        The step of the weights is certain only after the first step, and only in the training thread.
+        """
         if not (self._resumption.has_taken_step and self._training.in_training_thread() and self.is_tracked(folder)):
             return None
         self._resumption.before_save()

@@ -68,7 +68,10 @@ class LaterLoadAssessed:
 
 @dataclass(frozen=True, slots=True)
 class UpdateBegins:
-    """The script is about to update its weights, in a warm-up or after surviving the error of `StartOverRefused`."""
+    """The script is about to update its weights.
+
+    This is sent only during a warm-up, or if the script has caught the error of `StartOverRefused` and trains on.
+    """
 
     completed_steps: int
     in_framework: bool

@@ -121,14 +121,16 @@ def _find_objection(context: CommandContext) -> str:
         return "their script has started processes, which would then run twice"
 
     script = next(iter(start.program), "")
+    # As with `python -c CODE`, or with a script on stdin.
     if script != "-m" and not os.path.isfile(Path(start.workdir, script)):  # noqa: PTH113 - code may be too long for a name
         return "their script is no file"
+    # As with `--config <(make_config)`, a pipe that cannot be read twice.
     if any("/dev/fd/" in word for word in start.arguments):
         return "their script reads an inherited descriptor"
     if "mpi4py.MPI" in sys.modules:
         return "MPI cannot start twice in one task"
 
-    rank = armed_rank()
-    if rank is not None and rank.heartbeat is not None and rank.heartbeat.completed_step():
+    rank_context = armed_rank()
+    if rank_context is not None and rank_context.heartbeat is not None and rank_context.heartbeat.completed_step():
         return "a task has already trained alone"
     return ""

@@ -32,7 +32,7 @@ _KNOWN_SETTINGS: Final = frozenset(
 """The fields of torch's `LaunchConfig` that a take-over honours, or that make no difference to the ranks."""
 
 before_launch: Final[list[Callable[[], None]]] = []
-"""Called when this process reaches torch's launcher. A rank that must not do so raises an error there."""
+"""Checks that run when this process reaches torch's launcher. In a rank that may not launch, one raises an error."""
 
 
 def hook(hooks: Patches) -> None:
@@ -103,7 +103,7 @@ def _describe_launch(config: Any, entrypoint: Any, arguments: list[str]) -> Laun
     """Return the torchrun command line that means the same as torch's `LaunchConfig`."""
     settings = dict(config.rdzv_configs)
     if settings.get("timeout") == _DEFAULT_TIMEOUT_S:
-        del settings["timeout"]
+        del settings["timeout"]  # torch has added it, so it does not belong on the command line
     logs = config.logs_specs
     filters = getattr(logs, "_local_ranks_filter", None) or ()
     affinity = getattr(getattr(config, "numa_options", None), "affinity_mode", None)

@@ -165,16 +165,16 @@ def _run_job(form: Form, request: torchrun_form.Request, command: Command) -> in
     with torchrun_form.claim_node(request) as node:
         # If the command only starts launchers, --resume is meant for their jobs, and is dropped from this one.
         command = in_front.leave_resume_to_launches(command)
-        job_code = torchrun_form.start(request, command, node, observer)
+        job_exit_code = torchrun_form.start(request, command, node, observer)
 
-    status = job_code
+    own_exit_code = job_exit_code
     if node is None:
         # If the job has only started launchers, this removes its run, and returns the command's own status.
-        status = in_front.finish_host(observer.folder, job_code)
+        own_exit_code = in_front.finish_host(observer.folder, job_exit_code)
     # Die of SIGINT as the command would have, so that a shell loop around it ends too.
-    if form is Form.COMMAND and job_code == status == Exit.INTERRUPTED:
+    if form is Form.COMMAND and job_exit_code == own_exit_code == Exit.INTERRUPTED:
         child_command.die_of_interrupt()
-    return status
+    return own_exit_code
 
 
 def _warn_of_unused_fields(form: Form, spec: JobSpec, pairs: list[tuple[str, str]]) -> None:

@@ -48,6 +48,7 @@ def classify_silence(others_s: Sequence[float], lease_s: float) -> Silence:
     `others_s` holds, for each peer that is not lost, the seconds since the last contact that the peer knows of.
     """
     latest_contact_s = min(others_s, default=lease_s)
+    # With a lease of 60 s: LOST if a peer had contact in the last 30 s, and TOGETHER if none had any in 60 s.
     if latest_contact_s < RECENT_CONTACT_FRACTION * lease_s:
         return Silence.LOST
     return Silence.TOGETHER if latest_contact_s >= lease_s else Silence.UNCLEAR
@@ -56,6 +57,7 @@ def classify_silence(others_s: Sequence[float], lease_s: float) -> Silence:
 def mark_silent(context: EventContext, event: NodeSilent) -> bool:
     """Mark a node silent and return True, unless the event is stale or agents may still be reconnecting."""
     node = context.job.nodes.get(event.node)
+    # With another `boot`, the event is about an agent that has since been restarted.
     if node is None or node.boot != event.boot or node.silent:
         return False
     context.cancel_timers(LEASE + event.node)
@@ -63,7 +65,9 @@ def mark_silent(context: EventContext, event: NodeSilent) -> bool:
         node.fresh = False  # decided when the reconnect grace period ends
         return False
 
-    if context.job.latest_attempt is not None and not event.is_closed:  # an OOM kill would have closed its connection
+    # The loss of a node that was near its memory limit counts as an OOM kill. But a kill closes the connection, so an
+    # open one points to another cause, such as a power loss.
+    if context.job.latest_attempt is not None and not event.is_closed:
         context.job.latest_attempt.near_memory_limit.pop(node.name, None)
     # All members are silent `together`. They cannot still be training if one of them was lost before.
     node.excused = event.together and not any(nodes.is_lost(context.job, other) for other in nodes.members(context.job))
@@ -141,6 +145,7 @@ def end_reconnect_grace(context: EventContext) -> None:
         node.silent = node.silent or not node.fresh
     peers = nodes.members(context.job)
     for node in peers:
+        # If several members are all silent, they may still train together, as in case 2 above.
         node.excused = len(peers) > 1 and all(other.silent for other in peers)
 
 
