@@ -151,10 +151,10 @@ def _largest(of_ranks: list[float | None]) -> float | None:
 def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
     """Return the data files that the ranks have opened for appending; after their end, only those that have grown."""
     sizes = {path: size for path, size in state.record.sizes_before_append.items() if size is not None}
-    # `is_cleanup_done` means that the attempt's processes have been killed and cleaned up.
-    ended = sizes and state.record.is_cleanup_done
-    # `grown_files` caches its answer under `mark`, which identifies the attempt.
-    return grown_files(attempt.paths.mark, tuple(sizes.items())) if ended and attempt is not None else list(sizes)
+    if sizes and state.record.is_cleanup_done and attempt is not None:
+        # `grown_files` caches its answer under `mark`, which identifies the attempt.
+        return grown_files(attempt.paths.mark, tuple(sizes.items()))
+    return list(sizes)
 
 
 def _phase_names(workers: Iterable[WorkerRecord]) -> dict[str, str]:

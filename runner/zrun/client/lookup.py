@@ -77,7 +77,7 @@ class Target:
         try:
             client.status(self.job)
         except UnreachableError as error:
-            why = "can be reached from here" if self._hint_if_on_other_host() else "is alive"
+            why = "can be reached from here" if self._hint_if_on_other_machine() else "is alive"
             raise UnreachableError(f"{self.job}: no coordinator {why}", self.resume_hint()) from error
         return client
 
@@ -87,7 +87,7 @@ class Target:
             raise UsageError(f"the run directory of {self.job} is not on this machine", "run this on one that has it")
         return self.folder
 
-    def _hint_if_on_other_host(self) -> str:
+    def _hint_if_on_other_machine(self) -> str:
         """Say how to reach a job that runs on another machine, as seen from a login node. Empty for any other job."""
         machine = read_supervisor(self.folder)["host"] if self.folder else ""
         if self.folder is None or machine in {"", socket.gethostname()} or not is_supervised(self.folder):
@@ -98,7 +98,7 @@ class Target:
 
     def resume_hint(self) -> str:
         """Suggest what to do with a job that does not answer."""
-        if elsewhere := self._hint_if_on_other_host():
+        if elsewhere := self._hint_if_on_other_machine():
             return elsewhere
         standing = slurm_queue.look_up(self.folder)
         if standing is not None and standing.may_continue_run:  # its Slurm job may yet continue it
@@ -159,7 +159,7 @@ class Target:
             status["hint"] = self.resume_hint()
         elif standing.phase is Phase.ACTIVE:
             # The Slurm job is running, so say why its coordinator may not answer.
-            status["hint"] = self.crash_loop() or self._hint_if_on_other_host()
+            status["hint"] = self.crash_loop() or self._hint_if_on_other_machine()
         return status
 
     def _status_without_slurm(self) -> dict[str, Any]:
@@ -191,7 +191,7 @@ class Target:
         if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
-            if elsewhere := self._hint_if_on_other_host():
+            if elsewhere := self._hint_if_on_other_machine():
                 why += f" ({elsewhere})"
         else:
             changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}

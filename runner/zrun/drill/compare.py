@@ -139,7 +139,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
     why_not = {aspect: unseen_reasons[aspect] for aspect in _ASPECTS if not tally.compared[aspect]}
     if until is not None:
         why_not[WEIGHTS] = f"a batch is skipped at step {until + 1}"
-    differing = {aspect for aspect, _ in tally.firsts}
+    differing = {aspect for aspect, _ in tally.first_differences}
 
     outcome: dict[str, str] = {}
     for aspect in _ASPECTS:
@@ -153,7 +153,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         outcome[STEPS] = DIFFERENT
 
     differences = sorted(
-        (difference for difference in tally.firsts.values() if difference.what not in why_not), key=_order
+        (difference for difference in tally.first_differences.values() if difference.what not in why_not), key=_order
     )
     steps = len({step.step for step in baseline_steps.values()})
     repeated_steps = len(disturbed_steps) - len({(step.rank, step.step) for step in disturbed_steps})
@@ -162,7 +162,7 @@ def compare(baseline: RunTrace, disturbed: RunTrace, until: int | None = None) -
         outcome_by_aspect=outcome,
         why_not=why_not,
         differences=tuple(differences),
-        other_differing_metrics=tuple(sorted(tally.others)),
+        other_differing_metrics=tuple(sorted(tally.differing_metrics)),
         steps=steps,
         repeated_step_count=repeated_steps,
         coverage_gaps=tuple(gaps),
@@ -180,18 +180,18 @@ class _Tally:
     baseline: RunTrace
     compared: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     """The steps in which each aspect was compared."""
-    firsts: dict[tuple[str, int], Difference] = field(default_factory=dict)
+    first_differences: dict[tuple[str, int], Difference] = field(default_factory=dict)
     """The earliest difference, by aspect and attempt."""
-    others: set[str] = field(default_factory=set)
+    differing_metrics: set[str] = field(default_factory=set)
     """The names of the metrics, other than losses, that differ."""
-    _unmatched: set[str] = field(default_factory=set)
+    _unmatched_models: set[str] = field(default_factory=set)
     """The labels of the models that only one run has had in the last step."""
 
     def add(self, differences: Iterable[Difference]) -> None:
         for difference in differences:
-            first = self.firsts.setdefault((difference.what, difference.attempt), difference)
+            first = self.first_differences.setdefault((difference.what, difference.attempt), difference)
             if difference.step < first.step:
-                self.firsts[difference.what, difference.attempt] = difference
+                self.first_differences[difference.what, difference.attempt] = difference
 
     def compare_step(self, before: Step | None, now: Step) -> None:
         """Compare a step of the disturbed run, `now`, with the same step of the baseline, `before`."""
@@ -201,12 +201,12 @@ class _Tally:
 
         # The empty dict is the tolerances. None are needed, because numbers are traced as text and must be equal.
         comparison = step_records.compare(before.record, now.record, {})
-        # If the step had really trained on other samples, its loss would differ too, or its weights where no loss was
-        # traced. A change of the samples is recognized by its type, since only their indices are lists.
+        # The recorded indices of the samples can mislead. For example, a resumed script reads a subset of the dataset,
+        # which numbers the same samples differently. Other samples would have an effect: on the loss, or on the weights
+        # if no loss was traced. So indices that differ without that effect are not compared.
         effect = Part.LOSSES if Part.LOSSES in comparison.compared_parts else Part.WEIGHTS
-        if effect in comparison.identical_parts and any(isinstance(change.now, list) for change in comparison.changes):
-            # The effect is identical, so the recorded indices mislead. For example, the resumed script reads a subset
-            # of the dataset, which numbers the same samples differently.
+        indices_differ = any(isinstance(change.now, list) for change in comparison.changes)  # no other value is a list
+        if indices_differ and effect in comparison.identical_parts:
             comparison.compared_parts.remove(Part.SAMPLES)
 
         for part in comparison.compared_parts:
@@ -214,12 +214,12 @@ class _Tally:
         self.add(
             self._describe(change, now) for change in comparison.changes if change.part in comparison.compared_parts
         )
-        self.others |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
+        self.differing_metrics |= {name for name, _ in before.metrics.items() ^ now.metrics.items()}
 
         if now.step == self.baseline.last_step:
             baseline_labels = before.record.parts.get(Part.WEIGHTS, {}).keys()
             disturbed_labels = now.record.parts.get(Part.WEIGHTS, {}).keys()
-            self._unmatched |= baseline_labels ^ disturbed_labels
+            self._unmatched_models |= baseline_labels ^ disturbed_labels
 
     def _describe(self, change: ChangedValue, now: Step) -> Difference:
         """Turn a changed value of the step `now` into a Difference. For weights, name the tensors that differ."""
@@ -253,10 +253,12 @@ class _Tally:
             has_final_weights = aspect == WEIGHTS and self.baseline.last_step in self.compared[aspect]
             if len(self.compared[aspect]) < steps and not has_final_weights:
                 yield f"{aspect} were compared in {len(self.compared[aspect])} of {steps} steps"
-        if WEIGHTS in equal and self._unmatched:
-            yield f"weights that only one run had in the end were left out: {format_list(sorted(self._unmatched), 3)}"
+        if WEIGHTS in equal and self._unmatched_models:
+            labels = format_list(sorted(self._unmatched_models), 3)
+            yield f"weights that only one run had in the end were left out: {labels}"
         if WEIGHTS in equal and self.baseline.unreadable_weights:
-            yield f"weights that could not be read were left out: {format_list(sorted(self.baseline.unreadable_weights), 3)}"
+            names = format_list(sorted(self.baseline.unreadable_weights), 3)
+            yield f"weights that could not be read were left out: {names}"
 
 
 def _format_value(value: step_records.Value) -> str:

@@ -32,7 +32,9 @@ def drive_standbys(state: NodeState) -> None:
         return
     if record.running_since is None:
         record.running_since = state.now
-    if not state.standby_bytes or state.standbys_requested or not _may_try(state):
+    if not state.standby_bytes:
+        return  # standbys are turned off
+    if state.standbys_requested or not _may_try(state):
         return
 
     workers = record.ranks.values()
@@ -56,12 +58,14 @@ def drive_hurry(state: NodeState, ending: Ending | None) -> None:
 
 def drive_spare(state: NodeState, order: JobOrder) -> None:
     """Request or drop standbys on an idle spare node. A node that must still run setup gets none."""
-    if order.spare is None or state.setup or not state.standby_bytes:
+    may_have_standbys = state.standby_bytes != 0 and not state.setup
+    if order.spare is None or not may_have_standbys:
         if state.spare_requested:
             forget(state)
             state.pending_actions.append(DropStandbys("this node is no longer a spare"))
         return
-    if state.spare_requested or state.shim_requested or not _may_try(state):
+    is_already_requested = state.spare_requested or state.shim_requested
+    if is_already_requested or not _may_try(state):
         return
 
     state.standby_tries += 1

@@ -36,7 +36,7 @@ class NotReadyError(Exception):
 class _Standby:
     rank: int
     proc: Proc
-    line: socket.socket
+    control_socket: socket.socket
     child: Spawned
     ready: bool = False
 
@@ -44,22 +44,22 @@ class _Standby:
 class Standbys:
     """The shim's standbys, at most one per rank.
 
-    Each has a socket to the shim, its `line`. It reports there when its imports are done, and `activate` later sends it
+    Each has a `control_socket` to the shim. It reports there when its imports are done, and `activate` later sends it
     the rank's environment and arguments. From then on it is an ordinary process of the attempt.
     """
 
     def __init__(
-        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], spared: ProcessTree
+        self, selector: selectors.BaseSelector, send: Callable[[ShimMessage], None], process_tree: ProcessTree
     ) -> None:
         self._selector = selector
         self._send = send
-        self._process_tree = spared
+        self._process_tree = process_tree
         self._by_rank: dict[int, _Standby] = {}
 
     def spawn(self, request: StandbyRequest, stdin: int = subprocess.DEVNULL) -> None:
         """Start a standby, with its control socket's descriptor appended to argv. The outcome is reported later."""
         rank = int(request["rank"])
-        self._end(rank)
+        self._kill(rank)
         shim_end, standby_end = socket.socketpair()
         try:
             with standby_end:
@@ -82,11 +82,11 @@ class Standbys:
 
         The status is "ready", or "leave out PACKAGE" if the next standby must not preload that package.
         """
-        standby = next((candidate for candidate in self._by_rank.values() if candidate.line is fileobj), None)
+        standby = next((candidate for candidate in self._by_rank.values() if candidate.control_socket is fileobj), None)
         if standby is None:
             return
         try:
-            text = standby.line.recv(4096).decode("utf-8", "replace").strip()
+            text = standby.control_socket.recv(4096).decode("utf-8", "replace").strip()
         except OSError:
             text = ""
 
@@ -94,8 +94,8 @@ class Standbys:
             standby.ready = True
             self._send({"said": "standby-ready", "rank": standby.rank, "pid": standby.proc.pid})
         else:  # it has ended, or is about to
-            # `_end` kills the standby, and returns an error if it never started.
-            why = str(self._end(standby.rank) or "the process exited")
+            # `_kill` returns an error if the standby never started.
+            why = str(self._kill(standby.rank) or "the process exited")
             left_out = text.removeprefix("leave out ") if text.startswith("leave out ") else ""
             self._send({"said": "standby-gone", "rank": standby.rank, "left_out": left_out, "why": why})
 
@@ -103,7 +103,7 @@ class Standbys:
         """Tell the standbys to finish their imports at full speed."""
         for standby in self._by_rank.values():
             with suppress(OSError):  # its exit is reported by `read_status`
-                standby.line.send(_HURRY)
+                standby.control_socket.send(_HURRY)
 
     def activate(self, request: ActivateRequest, began: Callable[[int, Proc], None]) -> None:
         """Activate all requested standbys or none, and call `began` for each rank. Raises NotReadyError."""
@@ -145,16 +145,18 @@ class Standbys:
             with os.fdopen(os.dup(config_fd), "wb") as file:
                 file.write(text.encode())  # JSON has already escaped any invalid UTF-8
             os.lseek(config_fd, 0, os.SEEK_SET)
-            socket.send_fds(standby.line, [GO], [config_fd, *([listener.fileno()] if listener is not None else [])])
+            socket.send_fds(
+                standby.control_socket, [GO], [config_fd, *([listener.fileno()] if listener is not None else [])]
+            )
         finally:
             os.close(config_fd)
 
     def drop(self) -> None:
         """Kill all standbys without reporting their exits."""
         for rank in [*self._by_rank]:
-            self._end(rank)
+            self._kill(rank)
 
-    def _end(self, rank: int) -> OSError | None:
+    def _kill(self, rank: int) -> OSError | None:
         """Kill the rank's standby. Return the error that has kept it from starting, if any."""
         standby = self._by_rank.get(rank)
         if standby is None:
@@ -166,8 +168,8 @@ class Standbys:
     def _forget(self, rank: int) -> OSError | None:
         """Drop a standby's record and socket without killing it. Return the error of its start, if any."""
         standby = self._by_rank.pop(rank)
-        self._selector.unregister(standby.line)
-        standby.line.close()
+        self._selector.unregister(standby.control_socket)
+        standby.control_socket.close()
         return standby.child.close()
 
 

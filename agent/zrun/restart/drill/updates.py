@@ -19,13 +19,16 @@ class StepUpdates:
     def add(self, optimizer: Any, steps: OptimizerSteps, weights: AllWeights) -> dict[str, str] | None:
         """Return the digest of an optimizer's state by its name, or None if this update is not to be recorded.
 
-        Each optimizer is recorded once per step. The first update that may end the step adds the weights' digests.
-        Nothing is read while a CUDA graph is being captured.
+        The first update that may end the step adds the weights' digests.
         """
-        # torch.distributed.checkpoint creates the state, before it loads that, with a step at a rate of 0.
+        # Before torch.distributed.checkpoint loads an optimizer's state, it creates that with a step at a rate of 0.
         only_creates_state = not (optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups))
-        if is_capturing() or only_creates_state or any(optimizer is earlier for earlier in self._updated.values()):
+        if is_capturing():
+            return None  # no tensor can be read while a CUDA graph is being captured
+        if only_creates_state:
             return None
+        if any(optimizer is earlier for earlier in self._updated.values()):
+            return None  # each optimizer is recorded once per step
 
         # An optimizer's name must be the same in every attempt, so it cannot be its position in the step. Take a GAN
         # that updates D and then G, where D's update completes the step. An attempt's first step is then [D], and

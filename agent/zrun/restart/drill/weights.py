@@ -71,7 +71,7 @@ class AllWeights:
             self._search()
         by_label: dict[str, list[ModelDigest]] = defaultdict(list)
         for model in self._without_repeats():
-            with self._unread_on_error(model.label):
+            with self._unreadable_on_error(model.label):
                 by_label[model.label].append(self._digest(model))
         return {
             label if len(alike) == 1 else f"{label} ({number} of {len(alike)})": digest
@@ -80,7 +80,7 @@ class AllWeights:
         }
 
     @contextmanager
-    def _unread_on_error(self, name: str) -> Iterator[None]:
+    def _unreadable_on_error(self, name: str) -> Iterator[None]:
         """Add `name` to `unreadable_names` if the block raises, so that the other modules are still compared."""
         try:
             yield
@@ -105,7 +105,7 @@ class AllWeights:
         models = []
         for reference in self._models:
             if (module := reference()) is not None:
-                with self._unread_on_error(type(module).__name__):
+                with self._unreadable_on_error(type(module).__name__):
                     models.append(_describe(module, trained))
 
         models.sort(key=lambda model: (model.label.startswith(UNTRAINED), -len(model.tensors), model.label))

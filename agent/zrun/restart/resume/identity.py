@@ -75,7 +75,7 @@ class TrainingIdentity:
         earlier_trainings = call_history.read_training_records(self._tracker.entries, self._rank.rank)
         # An edit of the script may have moved the call to another line. Describe it as the earlier attempts did.
         call = call_matching.follow_edits(call, earlier_trainings)
-        self._call = call  # the other methods of the leader need it, and so must be called after this one
+        self._call = call  # kept for `match` and the checks below
 
         # Without a certain match, there may still be several trainings that this call could be.
         same_training, possible_trainings = call_matching.match(call, earlier_trainings, begun_ids)
@@ -123,24 +123,24 @@ class TrainingIdentity:
             training.id: training
             for training in call_history.read_training_records(self._tracker.entries, self._rank.rank)
         }
-        state_owner = earlier_by_id.get(saved_id or "")
+        saved_training = earlier_by_id.get(saved_id or "")
 
         # There is no state, or this attempt has reached its training, in this call or before.
-        if state_owner is None or saved_id in begun_ids:
+        if saved_training is None or saved_id in begun_ids:
             return TrainingMatch.CONTINUES if self.continues_earlier_training else TrainingMatch.BEGINS
         if self.id in earlier_by_id:
             # An earlier attempt has made this call too, but the saved training is a later one.
             return TrainingMatch.REPEATS
-        return self._match_new_training(state_owner, has_met_earlier=not begun_ids.isdisjoint(earlier_by_id))
+        return self._match_new_training(saved_training, has_met_earlier=not begun_ids.isdisjoint(earlier_by_id))
 
-    def _match_new_training(self, state_owner: TrainingRecord, *, has_met_earlier: bool) -> TrainingMatch:
+    def _match_new_training(self, saved_training: TrainingRecord, *, has_met_earlier: bool) -> TrainingMatch:
         """Relate a call that no earlier attempt has made to the saved training, which this attempt has not reached.
 
         `has_met_earlier` says whether any call of this attempt has matched an earlier attempt's training.
         """
         call = self._call
-        saved_call = state_owner.call
-        if state_owner.finished:
+        saved_call = saved_training.call
+        if saved_training.finished:
             # A new training after a finished one is normally the script's next stage. But if it looks just like the
             # saved one, and no call has matched so far, it may be that training, made unrecognizable by an edit.
             is_alike = (call.directory, call.signature) == (saved_call.directory, saved_call.signature)

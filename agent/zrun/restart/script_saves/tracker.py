@@ -82,7 +82,7 @@ class Tracker:
         # The check of the restored state and the count of steps both depend on what the script has loaded.
         verifier.follow_script_saves(evidence.references, self.resumption, self.paused)
         optimizer_steps_of(rank).follow_resume(self.resumption)
-        self._uncounted = UncountedSaves(rank, ledger, self.entries)
+        self._uncounted_saves = UncountedSaves(rank, ledger, self.entries)
         """Follows the files of a script whose steps zrun cannot count."""
         self._training.protection_reporter.has_loaded = self._has_loaded
 
@@ -95,7 +95,7 @@ class Tracker:
         )
         """Decides which new files belong to a save, and to that of which step."""
         self.finished_saves = FinishedSaves()
-        self._removed = RemovedSaves(rank, ledger, self.entries)
+        self._removed_saves = RemovedSaves(rank, ledger, self.entries)
         """Keeps the saves that a restarted script's set-up removes, so that they can be put back."""
         # This part updates `earlier_files` and the recorder's files as the script writes, renames and deletes.
         operations = FileOperations(
@@ -106,7 +106,7 @@ class Tracker:
             resumption=self.resumption,
             output=self.earlier_output_handler,
             backups=self._backups,
-            removed=self._removed,
+            removed=self._removed_saves,
         )
 
         self.appends = Appends(rank, operations.on_metrics_opened)
@@ -116,7 +116,7 @@ class Tracker:
         self.listeners: list[Callable[[FileEvent], object]] = [
             self.earlier_output_handler.on_event,
             self.appends.on_event,
-            self._uncounted.on_event,
+            self._uncounted_saves.on_event,
             operations.on_event,
         ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
@@ -154,7 +154,7 @@ class Tracker:
         """Note that zrun has restored its own state, and put back the saves that the set-up has removed."""
         self.resumption.resumed_elsewhere()
         with self.guard, self.paused():
-            if restored_paths := self._removed.put_back(self._training.step):
+            if restored_paths := self._removed_saves.put_back(self._training.step):
                 # These count as files of earlier attempts again. The ledger has what was known of them.
                 files = history.existing_saved_files(held_files.without_undone(self.ledger.read()))
                 self.earlier_files.update({path: files[path] for path in restored_paths if path in files})
@@ -197,12 +197,14 @@ class Tracker:
     def _has_loaded(self) -> bool | None:
         """Return whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         resumption = self.resumption
-        if resumption.may_warm_up or self._training.uses_session:  # a Session reports its own resume
-            return None
+        if resumption.may_warm_up:
+            return None  # the script may still load after its first few steps
+        if self._training.uses_session:
+            return None  # a Session reports its own resume
         if resumption.has_resumed():
             return True
         # If a script without countable steps has read its earlier files, zrun cannot tell whether that was a resume.
-        return None if self._uncounted.were_read and not self._training.step else False
+        return None if self._uncounted_saves.were_read and not self._training.step else False
 
     def preserve(self, path: Path, attempt: int) -> Path:
         """Keep a copy of a file as `attempt` has left it, unless one exists. Return the copy's path. Raises OSError."""

@@ -36,7 +36,7 @@ class MethodSource:
         """Return the methods of a class and of its bases that mention `attribute`."""
         members = (member for base in kind.__mro__ for member in vars(base).values())
         users = (function for member in members for function in functions_of(member) if attribute in names_in(function))
-        return [method for function in users if (method := self._parse(function)) is not None]
+        return [method for function in users if (method := self._parse_cached(function)) is not None]
 
     def set_by_constructor(self, kind: Any) -> set[str]:
         """Return the attributes that every new instance of a class gets."""
@@ -56,9 +56,9 @@ class MethodSource:
         # Prefer the outermost function that was defined under the method's name. A decorator's wrapper only copies
         # `__name__`, and its code keeps a name such as "wrapper".
         named = (function for function in functions if function.__code__.co_name == function.__name__)
-        return self._parse(next(named, functions[-1])) if functions else None
+        return self._parse_cached(next(named, functions[-1])) if functions else None
 
-    def _parse(self, function: FunctionType) -> Method | None:
+    def _parse_cached(self, function: FunctionType) -> Method | None:
         if function not in self._parsed:
             try:
                 source = inspect.getsource(function.__code__)

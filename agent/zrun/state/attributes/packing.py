@@ -42,14 +42,14 @@ class _Readings(Enum):
 class Packer:
     """Packs one attribute.
 
-    `survey` lists the *owners*: the script's objects that are saved attribute by attribute. `judge` recognizes clock
-    readings, and is None if they must be kept as they are.
+    `survey` lists the *owners*: the script's objects that are saved attribute by attribute. `clock_finder` recognizes
+    clock readings, and is None if they must be kept as they are.
     """
 
-    def __init__(self, survey: AttributeSurvey, attribute: Found, judge: Clocks | None) -> None:
+    def __init__(self, survey: AttributeSurvey, attribute: Found, clock_finder: Clocks | None) -> None:
         self._survey = survey
         self._attribute = attribute
-        self._judge = judge
+        self._clock_finder = clock_finder
 
     def pack(self) -> Any:
         """Return the value with stand-ins. It shares tensors with the original."""
@@ -75,11 +75,12 @@ class Packer:
         owner_path = self._survey.paths.get(id(value), "")
         owner = self._survey.owners.get(owner_path)
         if owner is not None:
-            # A root, such as the trainer, is never built by a resume, so its stand-in lists no attributes.
-            is_root = owner.holder is None
-            if is_root or not isinstance(value, nn.Module):
-                names = [] if is_root else list(attributes_of(value))
-                return {OBJECT: [owner.path, kind.__module__, kind.__qualname__, names]}
+            description = [owner.path, kind.__module__, kind.__qualname__]
+            if owner.holder is None:
+                # A root, such as the trainer, is never built by a resume, so its stand-in lists no attributes.
+                return {OBJECT: [*description, []]}
+            if not isinstance(value, nn.Module):
+                return {OBJECT: [*description, list(attributes_of(value))]}
 
         if readings is _Readings.UNCHANGED:
             return value
@@ -99,9 +100,9 @@ class Packer:
 
     def _pack_reading(self, value: Any, path: str, *, in_sequence: bool) -> Any:
         """Return a stand-in if the value is a clock's reading, and otherwise the value itself."""
-        if self._judge is None:
+        if self._clock_finder is None:
             return value
-        clock = self._judge.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
+        clock = self._clock_finder.clock_of(value, type(owner_of(self._attribute)), self._attribute.key)
         if clock is None:
             return value
 
@@ -112,6 +113,6 @@ class Packer:
         else:
             # A timer starts over. Unless the new process has taken its own reading, it is set as far ahead as it first
             # was: 0 s for a start time, and 600 s for the deadline `time.time() + 600`.
-            seconds_from_now = self._judge.lead_s(path, clock, value)
+            seconds_from_now = self._clock_finder.lead_s(path, clock, value)
             prefers_new_reading = True
         return {CLOCK: [clock, seconds_from_now, prefers_new_reading]}

@@ -66,7 +66,7 @@ class Unregistered:
         for key, reference in stepped.items():
             if (candidate := reference()) is None:
                 continue  # the script has discarded it, so it has no state to lose
-            if key in self._saved():
+            if key in self._saved_ids():
                 self._judged[key] = candidate
             elif key in self._seen_once or self._trains_a_model(candidate):
                 self._judged[key] = candidate
@@ -78,7 +78,7 @@ class Unregistered:
                 self._seen_once[key] = candidate
         return risks
 
-    def _saved(self) -> set[int]:
+    def _saved_ids(self) -> set[int]:
         """Return the ids of the objects passed to Session, and of the members that their load methods restore."""
         train_state = self._train_state
         modules = [module for model in train_state.models.values() for module in model.modules()]

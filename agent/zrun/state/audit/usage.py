@@ -15,8 +15,8 @@ from zrun.watch.process.own_modules import is_user_module
 
 REFLECTION: Final = frozenset({"__dict__", "vars", "setattr", "getattr"})
 """A load method that uses one of these names may restore attributes that it does not mention."""
-_LOADERS: Final = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
-_READERS: Final = ("__getitem__", "__getitems__", "__len__", "__call__", "read")
+_LOAD_METHODS: Final = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
+_SAMPLE_READ_METHODS: Final = ("__getitem__", "__getitems__", "__len__", "__call__", "read")
 _WRAPPER_MODULES: Final = ("builtins", "functools", "torch.nn.modules.module")
 """The modules that define what may wrap a function: properties, bound methods, partials and torch's hook wrapper."""
 _BASE_MODULES: Final = ("builtins", "torch.nn.", "torch.optim.optimizer", "torch.distributed.fsdp")
@@ -42,7 +42,7 @@ class Usage:
     @cached_property
     def restored_names(self) -> frozenset[str]:
         """Used when the object loads its state."""
-        return frozenset(name for code in self._reachable(_LOADERS) for name in code.co_names)
+        return frozenset(name for code in self._reachable(_LOAD_METHODS) for name in code.co_names)
 
     @cached_property
     def forward_output_names(self) -> frozenset[str]:
@@ -70,7 +70,7 @@ class Usage:
         }
         # A stream's `self.position += 1` is its position. The same in `__getitem__` is a counter, and no cache.
         streamed = _assigned(self._reachable(["stream", "__iter__", "__next__"]), counters=True)
-        return frozenset(lazy | streamed | _assigned(self._reachable(_READERS), counters=False))
+        return frozenset(lazy | streamed | _assigned(self._reachable(_SAMPLE_READ_METHODS), counters=False))
 
     def _user_code(self) -> list[CodeType]:
         return [code for base in self.user_classes for member in vars(base).values() for code in code_of(member)]
@@ -93,7 +93,8 @@ usage_of: Callable[[type], Usage] = lru_cache(maxsize=4096)(Usage)
 def code_of(member: Any) -> Iterator[CodeType]:
     """Yield the code of a function, method, property or partial, without that of the libraries' decorators."""
     for function in functions_of(member):
-        if not hasattr(function, "__wrapped__") or is_user_module(module_of(function)):
+        is_library_wrapper = hasattr(function, "__wrapped__") and not is_user_module(module_of(function))
+        if not is_library_wrapper:  # such as that of @torch.no_grad()
             yield from nested_code(function.__code__)
 
 

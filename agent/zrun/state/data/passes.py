@@ -26,7 +26,7 @@ _MAX_DRAWN_BATCHES: Final = 1_000_000
 """A longer sampler is treated as endless, and drawn in chunks."""
 _CHUNK: Final = 64
 """The number of batches that are drawn at a time from an endless sampler."""
-_UNWRAP: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
+_UNWRAP_HINT: Final = "pass the DataLoader itself, and do the wrapper's work in the loop"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +59,12 @@ class _LookAhead:
         self.current_indices: Any = None
         self.lock = threading.RLock()
         """Guards both copies. `tee` is not thread-safe, and a wrapper may read in a thread."""
-        self._later: Iterator[tuple[int, Any]] = iter(())
+        self._script_copy: Iterator[tuple[int, Any]] = iter(())
 
     def split(self, sequence: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
         """Return the loader's copy."""
-        for_loader, self._later = tee(sequence)
-        self.upcoming = next(self._later, None)
+        for_loader, self._script_copy = tee(sequence)
+        self.upcoming = next(self._script_copy, None)
         return for_loader
 
     def begin_read(self) -> None:
@@ -75,7 +75,7 @@ class _LookAhead:
 
     def end_read(self) -> None:
         with self.lock:
-            self.upcoming = next(self._later, None)
+            self.upcoming = next(self._script_copy, None)
 
 
 class IndexedPass:
@@ -131,9 +131,11 @@ class IndexedPass:
             delivery_hook.remove()
 
         if not self._is_feeding:  # as with a wrapper that has called iter(loader) in its constructor
-            raise UsageError(f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP)
+            raise UsageError(
+                f"{self._wrapper_name} does not start a new pass over its DataLoader in __iter__", _UNWRAP_HINT
+            )
         if batch is END and self._look_ahead.upcoming is not None:
-            raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP)
+            raise UsageError(f"{self._wrapper_name} yields fewer batches than its DataLoader", _UNWRAP_HINT)
         self._look_ahead.end_read()
         return batch
 
@@ -149,7 +151,7 @@ class IndexedPass:
         if self._look_ahead.upcoming is None and self._batches is not None:
             extra = next(self._batches, END)  # the loader stops its workers and counts the epoch
             if extra is not END and self._wrapper_name:
-                raise UsageError(f"{self._wrapper_name} yields more batches than its DataLoader", _UNWRAP)
+                raise UsageError(f"{self._wrapper_name} yields more batches than its DataLoader", _UNWRAP_HINT)
         return self._look_ahead.upcoming is not None
 
     def state_dict(self) -> dict[str, Any]:

@@ -18,8 +18,8 @@ class Quality(IntEnum):
     IDLE = 0
     """Another rank reads for this one, as rank 0 does under Accelerate's dispatcher."""
     EXACT = 1
-    TRUSTED = 2
     """The batches after the mark are the same as before."""
+    TRUSTED = 2
     """The batches cannot be compared, but the script has chosen a loader that restores itself."""
     DOUBTFUL = 3
     """The stream has reached the position, but with other batches than before, or with ones that cannot be compared."""

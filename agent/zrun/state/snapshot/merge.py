@@ -68,14 +68,18 @@ class _LazySlots(Mapping[int, RankSnapshot]):
     ) -> None:
         self._slots = slots
         self._paths = paths
-        self._parts = {rank: part for rank, part in local.items() if rank in slots and "@" not in slots[rank].file}
+        self._loaded_snapshots = {
+            rank: snapshot for rank, snapshot in local.items() if rank in slots and "@" not in slots[rank].file
+        }
 
     def __getitem__(self, rank: int) -> RankSnapshot:
-        if rank not in self._parts:
+        if rank not in self._loaded_snapshots:
             _, name, checksum, _ = self._slots[rank]
             with SnapshotFiles(self._paths) as files:
-                self._parts[rank] = RankSnapshot.of(read_header(files.open(name), name, checksum), name, checksum)
-        return self._parts[rank]
+                self._loaded_snapshots[rank] = RankSnapshot.of(
+                    read_header(files.open(name), name, checksum), name, checksum
+                )
+        return self._loaded_snapshots[rank]
 
     def __contains__(self, rank: object) -> bool:
         return rank in self._slots

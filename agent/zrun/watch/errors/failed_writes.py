@@ -34,7 +34,7 @@ _WITHOUT_ERRNO: Final = re.compile(
 """How torch and NumPy report a failed write."""
 _SHARED_MEMORY: Final = re.compile(r"</torch_|shared memory", re.IGNORECASE)
 """A full /dev/shm gives ENOSPC too, but is not a full disk."""
-_FINDING: Final = "_zrun_failed_write"
+_CACHE_ATTRIBUTE: Final = "_zrun_failed_write"
 """The attribute of an exception in which `find_failed_write` caches its result."""
 _REMEMBERED_FOLDERS: Final = 16
 _written_folders: dict[str, None] = {}
@@ -63,8 +63,8 @@ def find_failed_write(errors: Sequence[BaseException], target: object = None) ->
     for later calls without a `target`.
     """
     for error in errors:
-        if target is None and _FINDING in vars(error):
-            return FailedWrite(*vars(error)[_FINDING])
+        if target is None and _CACHE_ATTRIBUTE in vars(error):
+            return FailedWrite(*vars(error)[_CACHE_ATTRIBUTE])
 
     # Prefer an error that says that the disk is full. One without an errno needs the probe below.
     suspects = [error for error in errors if _reports_full_disk(message_of(error))]
@@ -79,7 +79,7 @@ def find_failed_write(errors: Sequence[BaseException], target: object = None) ->
         if _has_reached_size_limit(file):
             return None
         is_full = lacks_space(file.parent)
-    vars(suspects[0])[_FINDING] = (file, is_full)  # plain values, because the script may pickle its error
+    vars(suspects[0])[_CACHE_ATTRIBUTE] = (file, is_full)  # plain values, because the script may pickle its error
     return FailedWrite(file, is_full)
 
 

@@ -72,8 +72,7 @@ def respawn(argv: list[str], run_dir: Path | None = None) -> int:
         lived_s = time.monotonic() - began
         pause_s = restarts.record_exit(code, lived_s, reset_backoff=lived_s > LIVED_S)
         if restarts.is_at_crash_limit:
-            console.say(
-                f"  the agent crashed {restarts.consecutive_crashes} times in a row, last with code {code}; it is not restarted"
-            )
+            crashes = restarts.consecutive_crashes
+            console.say(f"  the agent crashed {crashes} times in a row, last with code {code}; it is not restarted")
             return crash_loop.GAVE_UP
         time.sleep(pause_s)

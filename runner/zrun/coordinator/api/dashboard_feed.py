@@ -1,7 +1,7 @@
 """Builds the dashboard's data from job state and the latest node reports, without unpacking every rank's row.
 
-A *row* is one rank's heartbeat in packed form, and a *block* (`NodeRows`) has all rows of one node. They come from the
-node's reports, which the coordinator keeps in that node's entry of the cluster's table.
+A *row* is one rank's heartbeat in packed form, and `NodeRows` has all rows of one node. They come from the node's
+reports, which the coordinator keeps in that node's entry of the cluster's table.
 """
 
 import json
@@ -73,11 +73,11 @@ class DashboardFeed:
     def nodes(self, job: JobRecord) -> list[JobNode]:
         """Return the job's nodes in rank order, followed by those without ranks."""
         assigned = job.state.latest_attempt.nodes if job.state.latest_attempt is not None else ()
-        range_by_node = dict(zip(assigned, rank_ranges([self._block(job, name) for name in assigned]), strict=True))
+        range_by_node = dict(zip(assigned, rank_ranges([self._node_rows(job, name) for name in assigned]), strict=True))
         job_nodes: list[JobNode] = []
         for name in [*assigned, *sorted(job.state.nodes.keys() - range_by_node.keys())]:
             first, count = range_by_node.get(name, (0, 0))
-            job_nodes.append({**self._node(job, name), "first": first if count else None, "ranks": count})
+            job_nodes.append({**self._node_health(job, name), "first": first if count else None, "ranks": count})
         return job_nodes
 
     def _collect_reports(self, job: JobRecord) -> LiveReports:
@@ -93,7 +93,7 @@ class DashboardFeed:
         ]
 
         return LiveReports(
-            node_rows=[self._block(job, name) for name in assigned],
+            node_rows=[self._node_rows(job, name) for name in assigned],
             total_steps=max((report.total_steps for report in reports_with_rows if report), default=0),
             metrics=next(
                 (report.metrics for report in [*latest_reports, *reports_with_rows] if report and report.metrics), {}
@@ -110,7 +110,7 @@ class DashboardFeed:
             standstill=job.views.standstill_watch.latest,
         )
 
-    def _block(self, job: JobRecord, name: str) -> NodeRows:
+    def _node_rows(self, job: JobRecord, name: str) -> NodeRows:
         """Return a node's rows for the latest attempt, or its last known rows if no new ones can be expected."""
         node_entry = self._cluster.node_table.nodes.get(name)
         attempt = job.state.attempt
@@ -132,7 +132,7 @@ class DashboardFeed:
         since_last_report_s = max(0.0, self._cluster.clock.now() - node_entry.reported_at_machine_time)
         return NodeRows(name, rows, since_last_report_s, is_unreachable, planned)
 
-    def _node(self, job: JobRecord, name: str) -> NodeHealth:
+    def _node_health(self, job: JobRecord, name: str) -> NodeHealth:
         """Return a node's state and resources.
 
         `faults` counts the recent faults attributed to it, and `closed` says why no attempt may start there.

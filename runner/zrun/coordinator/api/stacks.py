@@ -14,8 +14,8 @@ from zrun.core.run_dir import RunFolder
 
 LARGEST_TEXT: Final = 256 << 10
 """Only this many bytes of a file are read. The rest is not shown."""
-_RANK: Final = re.compile(r"rank-(\d+)(\.[a-z-]+)*")
-_TAKEN: Final = re.compile(r"\d{8}-\d{6}-\d{3}")
+_RANK_FILE: Final = re.compile(r"rank-(\d+)(\.[a-z-]+)*")
+_CAPTURE_NAME: Final = re.compile(r"\d{8}-\d{6}-\d{3}")
 """A *capture* is the stacks from one request. Its directory is named by the time, as in 20260131-235959-123."""
 _ADDRESS: Final = re.compile(r"0x[0-9a-f]{4,}")
 
@@ -29,7 +29,8 @@ def newest(folder: RunFolder) -> dict[str, Any] | None:
     directory = folder_of(folder)
     if not _is_real_dir(directory):
         return None
-    for name in sorted((entry.name for entry in directory.iterdir() if _TAKEN.fullmatch(entry.name)), reverse=True):
+    captures = (entry.name for entry in directory.iterdir() if _CAPTURE_NAME.fullmatch(entry.name))
+    for name in sorted(captures, reverse=True):
         # Accept an incident's layout too, which has the files in a subfolder.
         by_rank = read(directory / name / "stacks") or read(directory / name)
         if by_rank:
@@ -49,7 +50,7 @@ def read(directory: Path) -> dict[str, str]:
     if not _is_real_dir(directory):
         return {}
     for entry in sorted(directory.iterdir()):
-        match = _RANK.fullmatch(entry.name)
+        match = _RANK_FILE.fullmatch(entry.name)
         text = text_of(entry) if match else None
         if match and text:
             rank = int(match[1])

@@ -132,18 +132,18 @@ class _Allocator:
             or (self._reservation.forbids(request, node) if self._reservation is not None else "")
         )
 
-    def _grant(self, request: ResourceRequest, most: int, free: Sequence[str] | None = None) -> None:
-        """Give the job free nodes until it has `most` usable ones. It keeps the GPUs of an earlier offer if it can."""
+    def _grant(self, request: ResourceRequest, node_limit: int, free: Sequence[str] | None = None) -> None:
+        """Give the job free nodes until it has `node_limit` usable ones. Prefer the GPUs of an earlier offer."""
         job_nodes = self._nodes_by_job[request.job]
         # Nodes with unkillable processes stay with the job, but do not count as usable.
-        most += len(request.nodes_to_replace)
-        if len(job_nodes) >= most:
+        node_limit += len(request.nodes_to_replace)
+        if len(job_nodes) >= node_limit:
             return
 
         if free is None:
             free = self._eligible_nodes(request)
         for node in free:
-            if len(job_nodes) >= most:
+            if len(job_nodes) >= node_limit:
                 return
             remaining = self._remaining[node]
             if self._reservation is not None and self._reservation.forbids(request, node):
@@ -174,7 +174,7 @@ class _Reservation:
     For example, job A runs on two of four nodes, and job B waits for three. A later job may take one of the two free
     nodes, since three remain for B when A ends. The other free node is then reserved.
 
-    `_remaining` is therefore the capacity as it will be once the earlier jobs have ended: only later jobs are deducted.
+    `_free_later` is the capacity as it will be once the earlier jobs have ended: only later jobs are deducted.
     """
 
     def __init__(
@@ -182,32 +182,32 @@ class _Reservation:
     ) -> None:
         self._waiting = request
         # A node that is only briefly unavailable counts too, because the job is going to wait anyway.
-        self._remaining = {
+        self._free_later = {
             capacity.node: FreeCapacity.of(capacity)
             for capacity in capacities
             if capacity.is_expected_back or not capacity.unavailable_reason
         }
 
-        self._fitting_if_empty = self._usable_nodes()
+        self._fitting_if_empty = self._fitting_nodes()
         """The nodes on which the job would fit if they were empty."""
         for later_request in later:
-            _deduct_occupied(later_request, self._remaining)
-        self._still_fitting = self._usable_nodes()
+            _deduct_occupied(later_request, self._free_later)
+        self._still_fitting = self._fitting_nodes()
         """The nodes on which it fits beside the later jobs."""
 
         # If those are too few, the job must also wait for some later jobs. Choose the nodes with the fewest of them.
         shortfall = max(0, request.min_nodes - len(self._still_fitting))
         occupied_nodes = sorted(
-            self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._remaining[node].jobs), node)
+            self._fitting_if_empty - self._still_fitting, key=lambda node: (len(self._free_later[node].jobs), node)
         )
         self._awaited = set(occupied_nodes[:shortfall])
         """Needed nodes that later jobs already occupy. No further job may start on them."""
 
-    def _usable_nodes(self) -> set[str]:
+    def _fitting_nodes(self) -> set[str]:
         request = self._waiting
         return {
             node
-            for node, remaining in self._remaining.items()
+            for node, remaining in self._free_later.items()
             if node not in request.nodes_to_replace
             and not remaining.describe_shortage(request.need)
             and not request.exclusion_reason(node)
@@ -230,7 +230,7 @@ class _Reservation:
             return ""
 
         # The waiting job cannot spare this node. Try on a copy whether both jobs would fit on it.
-        remaining = self._remaining[node]
+        remaining = self._free_later[node]
         trial = FreeCapacity(
             remaining.capacity,
             list(remaining.free_gpus),
@@ -244,9 +244,9 @@ class _Reservation:
 
     def record_allocation(self, request: ResourceRequest, node: str) -> None:
         """Deduct what a later job has just been given on `node`."""
-        if request.job != self._waiting.job and node in self._remaining:
-            self._remaining[node].take(request.job, request.need)
-            if self._remaining[node].describe_shortage(self._waiting.need):
+        if request.job != self._waiting.job and node in self._free_later:
+            self._free_later[node].take(request.job, request.need)
+            if self._free_later[node].describe_shortage(self._waiting.need):
                 self._still_fitting.discard(node)
 
 

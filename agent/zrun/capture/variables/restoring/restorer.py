@@ -180,8 +180,10 @@ class GraphRestorer:
         while self._unfilled:
             index = self._unfilled.pop()
             node = self._nodes[index]
-            if node["kind"] in _COMPLETE_WHEN_MADE or (node["kind"] in _WITH_POSITION and not self._final):
+            if node["kind"] in _COMPLETE_WHEN_MADE:
                 continue
+            if node["kind"] in _WITH_POSITION and not self._final:
+                continue  # the skipping loops still advance it
 
             value = self._values[index]
             paired = self.pairing.pairs.get(index)

@@ -28,40 +28,56 @@ _MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, Fault
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
     """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
-    # Both attempts must have followed the user's latest launch or resume, which came after attempt `launched_after`.
-    # Jobs that were journaled under a policy before V2 never move ranks.
-    if job.policy < Policy.V2 or incident.attempt != job.attempt or job.attempt - 1 <= job.launched_after:
+    if job.policy < Policy.V2:
+        return None  # the journal of an older release must replay as it ran, without moves
+    if incident.attempt != job.attempt:
         return None
+    attempts_since_launch = job.attempt - job.launched_after
+    if attempts_since_launch < 2:
+        return None  # a failure from before the user's latest launch or resume does not count
 
     previous_attempt, attempt = job.attempts[-2:]
     previous_incident = job.incidents[previous_attempt.incident - 1] if previous_attempt.incident is not None else None
     verdict = incident.verdict
     node = _sole_culprit(incident)
-    if previous_incident is None or previous_incident.verdict is None or verdict is None or node is None:
+    if previous_incident is None or previous_incident.verdict is None:
+        return None  # there is no earlier failure to compare with
+    if verdict is None or node is None:
+        return None  # this failure points to no single node
+
+    is_leak = growth_of(verdict) is not None
+    if is_leak:
+        return None  # it would occur on any node
+    repeats_on_node = _sole_culprit(previous_incident) == node and previous_incident.verdict.same_as == verdict.same_as
+    if not repeats_on_node:
         return None
 
-    if growth_of(verdict) is not None:
-        return None  # a leak would occur on any node
-    if _sole_culprit(previous_incident) != node or previous_incident.verdict.same_as != verdict.same_as:
+    failed_step = _failed_step(incident)
+    made_no_progress = attempt.completed <= attempt.best_before
+    reproducible = failed_step == _failed_step(previous_incident) or made_no_progress
+    if not reproducible:
+        # The failure is *sporadic*, say at step 50 and then at step 900, so the job advances even without a move.
+        if not is_hardware_symptom(verdict):
+            return None
+        if len(attempt.assignments) <= 1:
+            return None  # leaving the job's only node would discard all its snapshots
+    if _last_move_forbids(job, verdict, reproducible=reproducible):
         return None
 
-    step = _failed_step(incident)
-    # The node has failed at the same step again, or has got no further than an earlier attempt.
-    reproducible = step == _failed_step(previous_incident) or attempt.completed <= attempt.best_before
-    # Otherwise the failure is sporadic, and the job still advances. Then move only if it looks like bad hardware, and
-    # if the attempt has several nodes (`assignments`). Leaving a job's only node would discard all its snapshots.
-    if not reproducible and not (is_hardware_symptom(verdict) and len(attempt.assignments) > 1):
-        return None
+    # The move is tested by the failed step, but at least by the first step that the job has never completed.
+    step_to_complete = max(failed_step, job.best_step + 1)
+    return RankMove(node, incident.number, verdict.same_as, step_to_complete, reproducible)
 
+
+def _last_move_forbids(job: Job, verdict: Verdict, *, reproducible: bool) -> bool:
+    """Return whether the job's previous move rules out another one for the failure in `verdict`."""
     last_move = job.spent.move
-    # The last move is still being tested until the job has completed its step.
-    if last_move is not None and job.best_step < last_move.step:
-        return None
+    if last_move is None:
+        return False
+    if job.best_step < last_move.step:
+        return True  # the job has yet to complete the step that tests that move
     # A sporadic failure gets only one move.
-    if last_move is not None and not reproducible and last_move.same_as == verdict.same_as:
-        return None
-    # The step to complete elsewhere is the failed one, but at least one that the job has never completed.
-    return RankMove(node, incident.number, verdict.same_as, max(step, job.best_step + 1), reproducible)
+    return not reproducible and last_move.same_as == verdict.same_as
 
 
 def check_failure_followed(context: EventContext, verdict: Verdict) -> None:
@@ -76,8 +92,12 @@ def check_failure_stayed(context: EventContext) -> None:
     """Blame the node once the job has completed the failing step without it."""
     job = context.job
     move = context.job.spent.move
-    if move is None or move.resolved or not move.reproducible or job.best_step < move.step:
+    if move is None or move.resolved:
         return
+    if not move.reproducible:
+        return  # a sporadic failure may be absent by chance
+    if job.best_step < move.step:
+        return  # the job has not got that far yet
     move.resolved = True
     # If the node is back in the attempt, the success is no evidence against it.
     if job.latest_attempt is None or job.latest_attempt.assignment_of(move.node):

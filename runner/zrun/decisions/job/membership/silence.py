@@ -81,13 +81,10 @@ def handle_disconnect(context: EventContext, event: NodeGone) -> None:
     if node is None or node.boot != event.boot:
         return
     node.gone = event.why or "its agent disconnected"
-    current = context.job.latest_attempt
-    if (
-        current is not None
-        and not current.down
-        and nodes.is_member(context.job, event.node)
-        and not context.job.has_ended
-    ):
+    attempt = context.job.latest_attempt
+    if attempt is None or attempt.down:
+        return  # no ranks are left whose end a restart would have to wait for
+    if nodes.is_member(context.job, event.node) and not context.job.has_ended:
         context.set_timer(LEASE + event.node, context.spec.restart.lease_s)
 
 
