@@ -50,8 +50,8 @@ class Checkpointer:
         restore         loads the newest snapshot or checkpoint
         claim           fences off earlier attempts
 
-    Each save begins with `request`, which copies the state and starts the write, and ends with `wait_for_result`, which returns
-    its result. In between, the save is *in flight*. `save` does both.
+    Each save begins with `request`, which copies the state and starts the write, and ends with `wait_for_result`. In
+    between, the save is *in flight*. `save` does both.
     """
 
     def __init__(
@@ -167,9 +167,9 @@ class Checkpointer:
         """
         self.untrack_frozen()
         # Take the maximum over all ranks, so that they decide alike. One rank's refusal to store counts for all.
-        size, refused = self._consensus.all_reduce_max([frozen_bytes(train_state), not may_store])
+        size, any_rank_refuses_store = self._consensus.all_reduce_max([frozen_bytes(train_state), not may_store])
         if size >= least_bytes:
-            store = None if refused or self.unshared else store_in(self.directory)
+            store = None if any_rank_refuses_store or self.unshared else store_in(self.directory)
             self.frozen_tensors = FrozenTensors(train_state, self._consensus, store, self._warn, self._writers)
 
     def untrack_frozen(self) -> None:
@@ -217,6 +217,7 @@ class Checkpointer:
         """Fence off earlier attempts. All ranks must call this before the first step. Raises CheckpointError."""
 
         def act() -> list[Any]:
+            # A job that starts fresh or from another directory does not continue the runs that have saved here.
             if self._newest.starts_elsewhere:
                 housekeeping.archive_other_runs(self.directory, self._job, self._warn)
             token = housekeeping.claim(self.directory, self._job, self.attempt, resumed_step, self._warn)
@@ -263,7 +264,7 @@ class Checkpointer:
         If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
-        # `state.replica_comparison` stays the same object until the ranks' shards change in layout or in which of them are equal.
+        # The comparison stays the same object until the ranks' shards change in layout or in which of them are equal.
         if state.replica_comparison is not self._measured_replicas:
             self._measured_replicas = state.replica_comparison
             world_size = self._consensus.world_size
@@ -314,11 +315,11 @@ class Checkpointer:
         staged.values = staged.values | describe_models(train_state.models)
 
         identity = JobIdentity(self._job, self._name, fingerprint | {"seed": self._seed}, self._finite_loss())
-        flight = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
-        flight.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
+        outcome = SaveOutcome(progress.step, progress.batch, time.monotonic() - started)
+        outcome.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
         self._may_write.clear()
-        self._background.start(lambda: self._commit_in_background(staged, identity, claim, flight, hold_s))
-        self._flight = flight
+        self._background.start(lambda: self._commit_in_background(staged, identity, claim, outcome, hold_s))
+        self._flight = outcome
         if staged.uses_live_tensors:  # there was no memory for a copy, so the write reads the script's own tensors
             self._wait_for_live(staged)
 
@@ -338,41 +339,41 @@ class Checkpointer:
             raise
 
     def _commit_in_background(
-        self, staged: StagedState, identity: JobIdentity, claim: FencingToken, flight: SaveOutcome, hold_s: float
+        self, staged: StagedState, identity: JobIdentity, claim: FencingToken, outcome: SaveOutcome, hold_s: float
     ) -> None:
         """Write and commit in the background. Any exception is stored for `wait_for_result`."""
         self._may_write.wait(hold_s)
         # The save's duration includes the copy in `request` (`blocked_s`), but not the hold. So backdate its start: a
         # copy of 2 s, a hold of 5 s and a write of 10 s make a save of 12 s.
-        started = time.monotonic() - flight.blocked_s
+        started = time.monotonic() - outcome.blocked_s
         try:
-            finite_loss, flight.is_blocking = self._share_conditions(identity, staged)
+            finite_loss, outcome.is_blocking = self._share_conditions(identity, staged)
             identity = replace(identity, finite_loss=finite_loss)
             try:
                 path, size = self._saver.commit(staged, identity, claim)
             finally:
-                flight.write_s = time.monotonic() - started - flight.blocked_s
+                outcome.write_s = time.monotonic() - started - outcome.blocked_s
             if staged.uses_live_tensors:  # there was no copy, so training has waited for the write too
-                flight.blocked_s = time.monotonic() - started
+                outcome.blocked_s = time.monotonic() - started
 
             self._saver.save_stage_text = "is pruning old checkpoints"
             pruned = self._prune()
-            flight.saved = SaveResult(path, flight.step, size, time.monotonic() - started, pruned)
+            outcome.saved = SaveResult(path, outcome.step, size, time.monotonic() - started, pruned)
         except BaseException as error:
-            flight.error = error
+            outcome.error = error
 
         self._saver.save_stage_text = ""
         # Any other error, such as that of a collective with a dead peer, is only raised by `wait_for_result`.
-        if flight.error is None or isinstance(flight.error, CheckpointError):
-            self._on_end(flight)
+        if outcome.error is None or isinstance(outcome.error, CheckpointError):
+            self._on_end(outcome)
 
     def _share_conditions(self, identity: JobIdentity, staged: StagedState) -> tuple[bool | None, bool]:
         """Return whether all ranks' losses are finite, or None if none has one, and whether any rank lacks a copy."""
         facts = [identity.finite_loss is False, identity.finite_loss is True, staged.uses_live_tensors]
-        # `background_consensus` is the background thread's Consensus. The maximum over all ranks acts as an "or".
-        any_non_finite, any_finite, any_live = self._saver.background_consensus.all_reduce_max(facts)
+        # The maximum over all ranks acts as an "or".
+        any_non_finite, any_finite, any_lacks_copy = self._saver.background_consensus.all_reduce_max(facts)
         has_loss = any_non_finite or any_finite
-        return (not any_non_finite if has_loss else None), bool(any_live)
+        return (not any_non_finite if has_loss else None), bool(any_lacks_copy)
 
     def _prune(self) -> list[int]:
         if self._rank != 0 or self._keep_last is None:
@@ -389,7 +390,7 @@ class Checkpointer:
 
     @property
     def in_flight_step(self) -> int | None:
-        """The step of the save that was requested and not yet settled."""
+        """The step of the save in flight, until `wait_for_result` has ended that save."""
         return self._flight.step if self._flight is not None else None
 
     @property
@@ -399,7 +400,7 @@ class Checkpointer:
 
     @property
     def save_stage_text(self) -> str:
-        """A description of the current stage of the save in flight."""
+        """What the save in flight is doing, such as "is pruning old checkpoints"."""
         return self._saver.save_stage_text
 
     def start_writing(self) -> None:
@@ -409,6 +410,7 @@ class Checkpointer:
 
     def wait(self, within_s: float | None = None) -> bool:
         """Wait up to `within_s`, or indefinitely if None, and return whether no save is being written."""
+        # `wait(0)` is only a query, and must not end the hold on the write.
         if within_s != 0:
             self.start_writing()
         return self._background.wait(within_s)
@@ -419,14 +421,14 @@ class Checkpointer:
         Raises CheckpointError on every rank if the save failed, or the collective's RuntimeError if a peer died.
         """
         self.wait()
-        flight, self._flight = self._flight, None
-        if flight is None:
+        outcome, self._flight = self._flight, None
+        if outcome is None:
             return None
-        if flight.error is not None:
-            raise flight.error
+        if outcome.error is not None:
+            raise outcome.error
         if self.frozen_tensors is not None:
             self.frozen_tensors.save_ended()
-        return flight.saved
+        return outcome.saved
 
     def release_buffers(self) -> None:
         """Free the memory that saves copy the state into, unless one is still being written."""

@@ -43,6 +43,7 @@ def main(host: str, port: int, rank: int, world: int, gpu: int, limit_s: int) ->
     dist.init_process_group("nccl" if on_gpu else "gloo", store=store, rank=rank, world_size=world, timeout=timeout)
     values = torch.full((_ELEMENTS,), rank + 1.0, device=device)
     dist.all_reduce(values)
+    # The ranks have contributed 1, 2, ..., world.
     if not bool((values == world * (world + 1) // 2).all()):
         sys.exit(f"the sum on {device} was wrong")
     dist.barrier()

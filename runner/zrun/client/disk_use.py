@@ -64,6 +64,7 @@ def _drop_deleted(status: dict[str, Any], folder: RunFolder) -> dict[str, Any]:
     checked["checkpoints"] = []
     deleted_steps = set()
     for checkpoint in status["checkpoints"]:
+        # zrun's checkpoints are named like `step-000020`. Any other entry stays, without a check.
         if checkpoint["name"].startswith("step-") and is_gone(f"{checkpoint_dir}/{checkpoint['name']}"):
             deleted_steps.add(checkpoint["step"])
         else:

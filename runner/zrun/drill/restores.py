@@ -30,7 +30,7 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
     after_updates = {(record.attempt, record.rank, record.step): record.state for record in disturbed.steps}
     unchanged = _unchanged_between_steps(baseline)
 
-    left_out: set[str] = set()
+    uncompared_names: set[str] = set()
     for attempt, rank in sorted(disturbed.pids):
         # Each element is (step, name, digest).
         values = list(_first_values(before_updates, attempt, rank, disturbed.resumed_at(attempt)))
@@ -38,7 +38,7 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
             # The resumed rank may lack a value, such as an average that the script creates only after its first step.
             first_step, _, _ = values[0]
             previous_state = after_updates.get((attempt - 1, rank, first_step - 1), {})
-            left_out |= previous_state.keys() - {name for _, name, _ in values}
+            uncompared_names |= previous_state.keys() - {name for _, name, _ in values}
 
         for step, name, value in values:
             states = [before_updates.get((earlier, rank, step)) for earlier in range(1, attempt)]
@@ -46,7 +46,7 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
                 states += [after_updates.get((earlier, rank, step - 1)) for earlier in range(1, attempt)]
             earlier_values = [state[name] for state in states if state and name in state]
             if not earlier_values:
-                left_out.add(name)
+                uncompared_names.add(name)
                 continue
 
             check.compared_count += 1
@@ -55,7 +55,7 @@ def compare_restores(baseline: RunTrace, disturbed: RunTrace) -> Check:
                     Difference(WEIGHTS, name, step, rank, attempt, undisturbed=earlier_values[-1], disturbed=value)
                 )
 
-    check.left_out = [f"the restored {name}" for name in sorted(left_out)]
+    check.left_out = [f"the restored {name}" for name in sorted(uncompared_names)]
     return check
 
 
@@ -67,6 +67,7 @@ def _first_values(
     Usually all come from the first resumed step. But a GAN's second optimizer makes its update after the one that
     completes the step, so its state, which has OTHER_UPDATE in its name, is recorded under the following step.
     """
+    # The first attempt, or one that has started over, has restored nothing.
     if not resumed_at:
         return
 

@@ -107,16 +107,16 @@ def estimate_persistent(choice: Choice, model: Model, recipe: Recipe) -> Persist
 
     `choice` is a sharding strategy with its group size, and `recipe` gives the bytes per parameter of each state.
     """
-    group = choice.shard_group
+    group_size = choice.shard_group
     strategy = choice.strategy
-    parameters = model.params * recipe.parameter_bytes / (group if strategy.shards_parameters else 1)
+    parameters = model.params * recipe.parameter_bytes / (group_size if strategy.shards_parameters else 1)
     # The strategy hpZ keeps a second copy of the parameters, which is sharded over only `secondary_copy_ranks` ranks.
     if choice.secondary_copy_ranks:
         parameters += model.params * recipe.gather_bytes / choice.secondary_copy_ranks
     return PersistentMemory(
         parameters=parameters,
-        gradients=model.trainable_params * recipe.gradient_bytes / (group if strategy.shards_gradients else 1),
-        optimizer=model.trainable_params * recipe.optimizer_bytes / (group if strategy.shards_optimizer else 1),
+        gradients=model.trainable_params * recipe.gradient_bytes / (group_size if strategy.shards_gradients else 1),
+        optimizer=model.trainable_params * recipe.optimizer_bytes / (group_size if strategy.shards_optimizer else 1),
     )
 
 
@@ -132,8 +132,9 @@ def estimate_peak(
     strategy = choice.strategy
     gathered, unit_gradients, buffers = _transients(choice, model, recipe, options)
     defers_reduction = options.gradient_sync == "last" and options.accumulation_steps > 1
+    # Under `no_sync`, sharded gradients are not reduced until the last backward pass, so each rank holds them in full.
     if strategy.shards_optimizer and strategy.shards_gradients and defers_reduction:
-        buffers += model.trainable_params * recipe.reduce_bytes  # full gradients are held until the last backward
+        buffers += model.trainable_params * recipe.reduce_bytes
 
     # A foreach optimizer updates all its parameters at once, with a temporary value for each.
     updated_params = model.trainable_params / (choice.shard_group if strategy.shards_optimizer else 1)
@@ -141,11 +142,11 @@ def estimate_peak(
     if not strategy.shards_gradients:
         optimizer_step += buffers  # DDP's buckets stay allocated during the optimizer step
 
-    state = estimate_persistent(choice, model, recipe)
+    persistent = estimate_persistent(choice, model, recipe)
     return PeakMemory(
-        parameters=state.parameters,
-        gradients=state.gradients,
-        optimizer=state.optimizer,
+        parameters=persistent.parameters,
+        gradients=persistent.gradients,
+        optimizer=persistent.optimizer,
         gathered_parameters=gathered,
         unit_gradients=unit_gradients,
         reduction_buffers=buffers,

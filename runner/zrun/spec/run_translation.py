@@ -108,6 +108,7 @@ def _merge_workdir_and_setup(root: MappingNode, translation: Translation, workdi
             commands.append(f"cd {shlex.quote(str(translation.workdir))}")
         commands.append(str(wrapper.value))
 
+    # Without a `cd` or a wrapper, the job's own setup stays as it was written.
     if commands and (new_workdir or wrapper):
         new_fields["setup"] = " && ".join(commands)
     for name, value in new_fields.items():

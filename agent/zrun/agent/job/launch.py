@@ -60,8 +60,8 @@ class Launcher:
     Shared storage can block for minutes, so the `_prepare_*` methods run on the storage thread. A step waits for them
     in the task `start_task`, which a kill cancels.
 
-    `job.submitted_spec` is the spec as submitted, and `job.spec` adds what the setup commands have changed. `job.setup_markers`
-    remembers these changes, and whether the commands have succeeded here.
+    `job.spec` is `job.submitted_spec` with what the setup commands have changed, such as the interpreter.
+    `job.setup_markers` remembers these changes, and whether the commands have succeeded here.
 
     The GPUs are counted in four ways:
 
@@ -111,7 +111,6 @@ class Launcher:
         env = self.environment(plan, paths)
         self._setup_text = job.spec.setup or ""
         self.setup_timeout = ""
-        # `resolve_secret_references` puts the secrets' values in place of their references.
         argv = ["bash", "-c", resolve_secret_references(build_script(job.spec, paths.spool_dir), env)]
         job.shim.spawn("setup", argv, env, job.spec.workdir, self._setup_log, ranks=None)
 
@@ -119,7 +118,8 @@ class Launcher:
         """Check the node, and return whether the setup commands must run."""
         job = self._job
         preflight.check_workdir(job.spec)
-        if not self._needs_torchs_count():  # setup may be what installs torch; start_ranks checks again
+        # If torch must count the GPUs, leave the check to `start_ranks`: the setup commands may be what installs torch.
+        if not self._needs_torchs_count():
             self._check_resources()
         torchrun.create_attempt_folder(paths, [])
 
@@ -144,6 +144,7 @@ class Launcher:
             job.feed(e.SetupEnded(self._setup_failure(exit_status, timeout_message)))
             return
 
+        # After an `exec` in the setup commands, the shell is gone before it can record its variables.
         if changes is None:
             job.warn("setup replaced its shell, so the ranks get none of its variables; set them with env")
         elif changes.python is not None:
@@ -173,14 +174,14 @@ class Launcher:
     async def await_gpu_memory(self, plan: LaunchPlan) -> None:
         """Wait until the GPUs are as free as before the previous attempt, and note their use for the next one."""
         job = self._job
-        gpus = self._hardware.gpu_monitor
-        if gpus is not None:
-            for index in await gpus.wait_for_release(self._gpu_baseline):
+        gpu_monitor = self._hardware.gpu_monitor
+        if gpu_monitor is not None:
+            for index in await gpu_monitor.wait_for_release(self._gpu_baseline):
                 job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
             # `index` is the GPU's number in nvidia-smi, whereas `plan.devices` counts positions among the agent's GPUs.
             self._gpu_baseline = {
                 index: used_memory
-                for position, (index, used_memory) in enumerate(gpus.memory_used().items())
+                for position, (index, used_memory) in enumerate(gpu_monitor.memory_used().items())
                 if plan.devices is None or position in plan.devices
             }
         job.feed(e.GpusReady(plan.attempt))
@@ -209,7 +210,7 @@ class Launcher:
         prepare = partial(self._prepare_ranks, plan, job.paths)
         try:
             await self._ask_torch(plan)
-            ranks, paths, shadowed = await job.on_storage(prepare)
+            ranks, paths, shadows_stdlib = await job.on_storage(prepare)
             self._open_attempt(plan, paths, ranks)
             port = plan.master_port or torchrun.store_port(job.spec, job.warn)
         except (LaunchError, OSError) as error:
@@ -222,9 +223,9 @@ class Launcher:
         assert job.shim is not None
         environment = self.environment(plan, paths)
         launch = LaunchConfig(
-            job.spec, plan, paths, environment, ranks=ranks, port=port, workdir_shadows_stdlib=shadowed
+            job.spec, plan, paths, environment, ranks=ranks, port=port, workdir_shadows_stdlib=shadows_stdlib
         )
-        # A warm start may still change its port, so the other nodes learn it only once the shim has bound it.
+        # A start from standbys may still change its port, so the other nodes learn it only once the shim has bound it.
         job.feed(e.Launched(ranks, 0 if launch.must_use_standbys else launch.advertised_port))
         job.shim.relay_output(paths.spool_dir, plan.attempt, ranks)
         method = self.ranks.start(job.shim, launch)
@@ -300,7 +301,7 @@ class Launcher:
         if self._counted_by_torch is not None:
             return self._counted_by_torch.devices
         selection = torchrun.device_selection(self._job.spec, self._submitted_env)
-        # `select` reads the agent's own environment.
+        # If the job's CUDA_VISIBLE_DEVICES equals the agent's own, which `select` reads, both see the same GPUs.
         if selection == select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES):
             return self._gpus
         return count_visible(self._installed_gpus(), selection)
@@ -308,8 +309,8 @@ class Launcher:
     def _needs_torchs_count(self) -> bool:
         """Whether the job depends on the number of GPUs, and the node may have some that nvidia-smi does not list."""
         spec = self._job.spec
-        depends = spec.nproc_per_node in {"auto", "gpu"} or bool(spec.resources.gpus)
-        return depends and not self._gpus and has_device_files()
+        depends_on_gpu_count = spec.nproc_per_node in {"auto", "gpu"} or bool(spec.resources.gpus)
+        return depends_on_gpu_count and not self._gpus and has_device_files()
 
     async def _ask_torch(self, plan: LaunchPlan) -> None:
         """Have the job's torch count the devices if that is needed. Restarts reuse its answer."""
@@ -320,7 +321,8 @@ class Launcher:
         self._counted_by_torch = None
         if not self._needs_torchs_count():
             return
-        if await asyncio.to_thread(self._installed_gpus):  # CUDA_VISIBLE_DEVICES hides them from the agent
+        # If nvidia-smi lists GPUs, CUDA_VISIBLE_DEVICES has only hidden them from the agent, and torch is not needed.
+        if await asyncio.to_thread(self._installed_gpus):
             return
 
         environment = self.environment(plan, job.paths)

@@ -1,7 +1,7 @@
 """Describes the start of one attempt's ranks on this node, and says whether it may use standbys or torchrun.
 
 On several nodes, all use standbys or none does, because torchrun's agents would wait for the others forever. So the
-coordinator decides for all of them. A start that must not use torchrun is called *warm*.
+coordinator decides for all of them. If it chooses standbys, its plan is called *warm*.
 """
 
 from dataclasses import dataclass
@@ -23,11 +23,11 @@ class LaunchConfig:
     ranks: list[int]
     port: int
     workdir_shadows_stdlib: bool = False
-    """Whether the working directory has a file named like a standard module."""
+    """For example, the working directory has a `random.py`."""
 
     @property
     def must_use_standbys(self) -> bool:
-        """Whether the start is warm, which rules torchrun out on all nodes. The first case that applies decides:
+        """Whether torchrun is ruled out on all nodes. The first case that applies decides:
 
         - A command that runs once per node needs nothing of torchrun, and srun's tasks must not get its variables: yes.
         - After an OOM, the job is to run as it would under torchrun: no.
@@ -44,7 +44,7 @@ class LaunchConfig:
 
     @property
     def may_use_standbys(self) -> bool:
-        """A job's only node need not agree with others, so it can use its standbys even if the start is not warm."""
+        """A job's only node need not agree with others, so it can use its standbys even if the plan is not warm."""
         return self.must_use_standbys or (self.plan.nnodes == 1 and not self.plan.after_oom)
 
     @property

@@ -181,11 +181,12 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
     """Return for each line whether the keyword counts in it, by the rules at the top of this file."""
     if keyword == "Warning: ":
         return [keyword in line for line in lines]
+    # The keywords of an exception, such as "Error: ", count only at the start of a line.
     if keyword not in _WORDS:
         return [keyword in line and _begins_with(keyword, line) for line in lines]
 
-    word, *others = _WORDS[keyword]
-    matches = [word in line for line in lines]  # as most loggers write it
+    usual_form, *other_forms = _WORDS[keyword]
+    matches = [usual_form in line for line in lines]  # as most loggers write it
     if all(matches):
         return matches
 
@@ -193,9 +194,9 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
     padded_text = " \n ".join(["", *lines, ""])
     spaced_text = padded_text.encode().translate(_WORDS_ALONE).decode("ascii")
     spaced_lines = spaced_text.split("\n")[1:-1]  # without the two empty lines that were added for the padding
-    matches = [word in line for line in spaced_lines]
-    for other in others:
-        matches = [is_match or other in line for is_match, line in zip(matches, spaced_lines, strict=True)]
+    matches = [usual_form in line for line in spaced_lines]
+    for other_form in other_forms:
+        matches = [is_match or other_form in line for is_match, line in zip(matches, spaced_lines, strict=True)]
     return matches
 
 
@@ -244,7 +245,7 @@ def parse_line(raw: bytes) -> ParsedLine:
     if text.startswith("{") and text.endswith("}"):
         json_line = _parse_json(text)
         if json_line is not None:
-            record, fields = json_line
+            record, json_text = json_line
             message = record.text() or text
-            return ParsedLine(record.named_level() or level_of(message), message, fields)
+            return ParsedLine(record.named_level() or level_of(message), message, json_text)
     return ParsedLine(level_of(text), text)

@@ -13,7 +13,6 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 
 _PIECE: Final = 1 << 12
-"""Characters searched at a time."""
 _BEFORE_STEPS: Final = {Phase.BOOT, Phase.SETUP}
 
 
@@ -35,7 +34,7 @@ class LogSteps:
         self._printed: dict[int, _Printed] = {}
 
     def scan(self, rank: int, texts: Sequence[str | list[str]], now: float) -> None:
-        """Scan a rank's new output, given oldest first as strings or lists of complete lines."""
+        """Record the last step in a rank's new output, which is given oldest first as strings or lists of lines."""
         if self._pattern is None:
             return
         for text in reversed(texts):
@@ -47,22 +46,22 @@ class LogSteps:
                     return
 
     def _record(self, rank: int, step: int, now: float) -> None:
-        before = self._printed.get(rank)
-        if before is None:
+        previous = self._printed.get(rank)
+        if previous is None:
             self._printed[rank] = _Printed(step, now)
-        elif before.step != step:  # a repeated number is not progress
-            step_s = (now - before.at) / max(1, step - before.step)
-            self._printed[rank] = _Printed(step, now, step_s, before.changes + 1)
+        elif previous.step != step:  # a repeated number is not progress
+            step_s = (now - previous.at) / max(1, step - previous.step)
+            self._printed[rank] = _Printed(step, now, step_s, previous.changes + 1)
 
     def apply_to(self, heartbeats: Mapping[int, HeartbeatState]) -> dict[int, HeartbeatState]:
         """Return the heartbeats, with printed steps filled in where they have no step count."""
         if not self._printed:
             return dict(heartbeats)
-        leader = max(self._printed.values(), key=lambda printed: printed.at)
+        latest_of_any_rank = max(self._printed.values(), key=lambda printed: printed.at)
         return {
             rank: heartbeat
             if heartbeat.completed_step
-            else _with_printed_step(heartbeat, self._printed.get(rank, leader))
+            else _with_printed_step(heartbeat, self._printed.get(rank, latest_of_any_rank))
             for rank, heartbeat in heartbeats.items()
         }
 
@@ -79,6 +78,7 @@ def _from_the_end(text: str) -> Iterator[str]:
 def _with_printed_step(heartbeat: HeartbeatState, printed: _Printed) -> HeartbeatState:
     """Return the heartbeat as if the rank had reported the printed step itself."""
     phase = heartbeat.phase
+    # No hook has seen the training begin, so the heartbeat may still show the set-up, whose timeout would then apply.
     if phase in _BEFORE_STEPS:
         phase = Phase.STEP if printed.changes > 1 else Phase.FIRST_STEP
     return replace(

@@ -69,8 +69,9 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
     has_succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
     if has_begun and error is not None and not has_succeeded:
         fail_resume(rank, error)
-    # The script may also have exited early because its output folder exists, or because of a resume option that zrun
-    # has added. `hooks.refusal` returns an error in those cases, which the restart layer handles.
+    # A script that exits cleanly before the loop would do so again, so refuse the resume. There are two exceptions. A
+    # stop or a SIGTERM may have ended it. Or `hooks.refusal` finds a cause that the restart layer handles, such as an
+    # output folder that already exists, or a resume option that zrun has added.
     if has_succeeded and not _is_interrupted(rank) and hooks.refusal(error) is None:
         refuse_resume(rank, RefusalError("the script has ended before it came to the loop"))
 

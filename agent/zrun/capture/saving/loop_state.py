@@ -65,9 +65,9 @@ class Facts:
     """The set-up has loaded one of the script's own checkpoints."""
 
 
-def scope_of_loaders(feeding: Sequence[LoopPass]) -> list[Scope]:
+def scope_of_loaders(header_passes: Sequence[LoopPass]) -> list[Scope]:
     """Present the header's loaders to the survey as variables, since `for batch in DataLoader(...)` has none."""
-    loaders = {f"loader{number}": loop_pass.loader for number, loop_pass in enumerate(feeding)}
+    loaders = {f"loader{number}": loop_pass.loader for number, loop_pass in enumerate(header_passes)}
     return [Scope("(loaders)", loaders, lambda _: None)] if loaders else []
 
 
@@ -79,7 +79,7 @@ def digest_sources(history: History) -> dict[str, int]:
 class LoopState:
     """A part of the TrainState, which calls `state_dict` and `load_state_dict`. A save goes like this:
 
-    1. At the top of the step loop's body, the *safe point*, Capture calls `enter_safe_point`, which keeps the loop's frame.
+    1. The top of the step loop's body is the *safe point*. There, `enter_safe_point` keeps the loop's frame.
     2. If a snapshot or checkpoint follows, `state_dict` takes the state, so that the time counts towards its cost.
     3. The saver checks `refusal`. It cannot catch the error, which the saving code turns into a failed snapshot.
     4. `leave_safe_point` releases the frame and the state.
@@ -107,7 +107,6 @@ class LoopState:
         self._safe_point: tuple[FrameType, Feeders] | None = None
         self._taken: dict[str, Any] | None = None
         self._header_reads_loader = False
-        """The step loop's header reads from a DataLoader."""
         self._first_surroundings: dict[str, Any] = {}
 
     @property
@@ -116,12 +115,12 @@ class LoopState:
 
     def enter_safe_point(self, frame: FrameType, feeders: Feeders) -> bool:
         """Note that the loop is at its safe point, and return whether the state can be taken there."""
-        is_fed = bool(self._feeding(frame))
-        if self._header_reads_loader and not is_fed:
+        has_header_pass = bool(self._feeding(frame))
+        if self._header_reads_loader and not has_header_pass:
             # The header's pass has ended, although the loop goes on: a prefetcher has read past the last batch, and
             # is handing out the batches that it still holds. There is no position in the data to save.
             return False
-        self._header_reads_loader = is_fed
+        self._header_reads_loader = has_header_pass
 
         self._safe_point = frame, feeders
         # Each level of the nest is one loop. They may be in different functions, so each has its depth in the stack.
@@ -169,25 +168,25 @@ class LoopState:
         surroundings.check_threads(self._nest.own)
         current_surroundings = self._check_surroundings()
 
-        feeding = self._feeding(frame)
+        header_passes = self._feeding(frame)
         # The survey records the models and optimizers only by name, because the TrainState saves their contents.
-        held = names_by_id(self.held())
-        survey = GraphSurvey(self.history, held, self._header_changes.names())
+        saved_object_names = names_by_id(self.held())
+        survey = GraphSurvey(self.history, saved_object_names, self._header_changes.names())
         # A scope is a set of variables to start from. `only_live` omits those that the script will not read again.
-        scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(feeding), *feeders.scopes()]
+        scopes = [*self._nest.scopes(frame, only_live=True), *scope_of_loaders(header_passes), *feeders.scopes()]
         graph = survey.run(scopes)
 
         # A resume evaluates an inner header such as `range(count)` again, so `count` must not change during that loop.
         self._header_changes.check(self.iteration_marks, survey.header_fingerprints)
-        _check_optimizer_is_reached(survey, held)
+        _check_optimizer_is_reached(survey, saved_object_names)
         _check_persistent_workers(survey, self.history.changed_paths)
         self._libraries.check(survey.values)  # the globals of libraries are not saved, so they must not change
 
-        under_way = _number_passes(feeding, survey)
+        under_way = _number_passes(header_passes, survey)
         facts = Facts(
             marks=self.iteration_marks,
             counters=feeders.generator_positions(),
-            feeding=list(range(len(feeding))),  # they come first in `under_way`
+            feeding=list(range(len(header_passes))),  # they come first in `under_way`
             changed=sorted(self.history.changed_paths),
             changed_large=sorted(self.history.large_value_digests.changed),
             surroundings=current_surroundings,
@@ -206,7 +205,7 @@ class LoopState:
         return surroundings.describe(self._nest.own, self._inherited)
 
     def _check_surroundings(self) -> dict[str, Any]:
-        """Return torch's global settings and the environment. Refuse if they have changed since the baseline."""
+        """Return torch's global settings and the environment. Refuse if they differ from the attempt's first state."""
         now = self.describe_surroundings()
         if not self.history.has_baseline:
             self._first_surroundings = now
@@ -215,15 +214,18 @@ class LoopState:
         return now
 
 
-def _check_optimizer_is_reached(survey: GraphSurvey, held: Mapping[int, str]) -> None:
+def _check_optimizer_is_reached(survey: GraphSurvey, saved_object_names: Mapping[int, str]) -> None:
     """Refuse unless the survey has met a saved optimizer. The node of such an object has its name under "held"."""
-    optimizers = {name for name in held.values() if name.startswith("optimizer ")}
+    optimizers = {name for name in saved_object_names.values() if name.startswith("optimizer ")}
     if optimizers.isdisjoint(node.get("held") for node in survey.graph.nodes):
         raise RefusalError("no variable leads to the optimizer any more")
 
 
 def _check_persistent_workers(survey: GraphSurvey, changed_paths: set[str]) -> None:
-    """Refuse if training has assigned an attribute of a dataset that a loader's persistent workers have copied."""
+    """Refuse if training has assigned an attribute of a dataset that a loader's persistent workers have copied.
+
+    After `dataset.size = 256`, those workers still use the old size, but the workers of a resume would use the new one.
+    """
     nodes = survey.graph.nodes
     for index, loader in survey.loaders.items():
         # A loader's node is like {"path": "main.loader", "members": {"dataset": [7]}}, where [7] refers to nodes[7].
@@ -237,9 +239,9 @@ def _check_persistent_workers(survey: GraphSurvey, changed_paths: set[str]) -> N
                 raise RefusalError(f"training changes {min(changed)}, of which persistent workers have old copies")
 
 
-def _number_passes(feeding: list[LoopPass], survey: GraphSurvey) -> list[LoopPass]:
+def _number_passes(header_passes: list[LoopPass], survey: GraphSurvey) -> list[LoopPass]:
     """Return the header's passes and then the variables', and give each saved iterator the index of its pass."""
-    under_way = list(feeding)
+    under_way = list(header_passes)
     for node, iterator in survey.loader_iterators:
         loop_pass = passes.pass_of(iterator)
         assert loop_pass is not None

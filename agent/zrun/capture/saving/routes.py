@@ -81,14 +81,14 @@ def follow(own: OwnCode, scopes: list[Scope], route: Route) -> Any:
     """Return the value at the end of a route, or MISSING."""
     viewer = Viewer(own, {})
     value = next((scope for scope in scopes if scope.name == route[0]), MISSING)
-    for step in route[1:]:
+    for key in route[1:]:
         if value is MISSING or _is_atom(value):
             return MISSING
         view = viewer.view(value)
-        if type(step) is int:
-            value = dict(enumerate(view.items)).get(step, MISSING)
+        if type(key) is int:
+            value = dict(enumerate(view.items)).get(key, MISSING)
         else:
-            value = view.members.get(str(step), MISSING)
+            value = view.members.get(str(key), MISSING)
     return value
 
 
@@ -123,6 +123,7 @@ class _ComponentSearch(Walker):
 
     def members(self, entry: Found) -> Mapping[str, Any] | None:
         value = entry.value
+        # A large container is taken for data, such as a list of samples. A model inside one gets no route through it.
         is_data = issubclass(type(value), CONTAINERS) and bulk.is_large(value)
         if is_data or _is_atom(value):
             return None
@@ -140,5 +141,5 @@ def _route_to(entry: Found, scope_name: str, variable_names: Mapping[str, str]) 
 
 
 def _step_of(key: str) -> str | int:
-    """Return one step of a route: an item's position, or an attribute's name."""
+    """Return one element of a route: an item's position, or an attribute's name."""
     return int(key) if key.isdigit() else key

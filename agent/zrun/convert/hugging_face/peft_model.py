@@ -15,14 +15,16 @@ HINT: Final = "use --format torch, and load that into the model as the script bu
 
 
 def rebuild_model(description: dict[str, Any]) -> tuple[Any, dict[str, str]]:
-    """Return the PeftModel without data, and for each key of the base model the key that it has there.
+    """Return the PeftModel without data, and a map from the base model's keys to the PeftModel's.
+
+    For example, LoRA turns `q.weight` into `base_model.model.q.base_layer.weight`.
 
     The checkpoint's `description` has the configs of the base and the adapters, and where the base was loaded from.
     """
     import peft
 
     base = build_empty_model(description["config"])
-    # PEFT reads the config at `name_or_path`, to see whether the embeddings were resized.
+    # PEFT reads the config at `name_or_path` to see whether the embeddings were resized, so give it no missing folder.
     source = description["base_source"]
     base.name_or_path = source if not is_missing_folder(source) else ""
     base_tensors = base.state_dict(keep_vars=True)

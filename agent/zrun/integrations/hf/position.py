@@ -80,10 +80,10 @@ class TrainerPosition:
         # Go by the steps, because the reader stops counting if zrun gives up saving its own state.
         step = self._trainer.state.global_step
         new_batches = (step - self.step_before_epoch) * self._trainer.args.gradient_accumulation_steps
-        record = self._resizer.record(self.epoch, self.batches_to_skip + new_batches)
-        if record is None or not self.has_entered_epoch:
+        samples_record = self._resizer.record(self.epoch, self.batches_to_skip + new_batches)
+        if samples_record is None or not self.has_entered_epoch:
             return None
-        return record | {"step": step}
+        return samples_record | {"step": step}
 
     # Resuming. `saved.position` is what `record` has returned.
 
@@ -97,7 +97,8 @@ class TrainerPosition:
             steps_into_epoch = math.ceil(saved.position["batches"] / self._trainer.args.gradient_accumulation_steps)
             return int(saved.position["epoch"] * self.plan.steps_per_epoch + steps_into_epoch)
 
-        # Only the saved step is left to go by. Earlier resizes have moved it from Trainer's plan by `shift`.
+        # Only the saved step is left to go by. Earlier resizes have put it `shift` steps off the step that Trainer
+        # would compute for the same position.
         return saved.step - self._resizer.position.shift
 
     def fits_current_batches(self, saved: Saved) -> bool:

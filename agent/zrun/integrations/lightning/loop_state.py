@@ -122,6 +122,7 @@ class LoopState:
         for name, metric in self._metrics():
             values = saved["metrics"].get(name, {})
             form = _form_of(metric)
+            # A metric without a saved form is taken to fit. One that no longer fits loses data only if it had updates.
             if saved.get("metric_forms", {}).get(name, form) == form:
                 for key, value in values.items():
                     setattr(metric, key, value)

@@ -17,7 +17,7 @@ from zrun.watch.guard import Guard
 
 
 class LoadedAttributes:
-    """Collects their `paths`, such as `callback.count`."""
+    """Collects the `paths` of the attributes that the load has set, such as `callback.count`."""
 
     def __init__(self) -> None:
         self.was_loaded = False
@@ -35,17 +35,21 @@ class LoadedAttributes:
             before = _fingerprints(AttributeSurvey(finder))
 
         yield
+        # There is nothing to compare with if the guard has caught an error above.
         if before is not None:
             with guard:
                 self._after_load = _fingerprints(AttributeSurvey(finder))
                 self.paths |= {path for path, state in self._after_load.items() if state != before.get(path)}
 
     def is_derived(self, entry: Found, fingerprint: Any) -> bool:
-        """Whether a callback may have computed this number from what was loaded into the same object."""
+        """Whether a callback may have computed this number from what was loaded into the same object.
+
+        For example, the load sets `callback.count`, and a hook then sets `callback.remaining` from it.
+        """
         owner = entry.path.rpartition(".")[0]
         is_numeric = isinstance(entry.value, (int, float, torch.Tensor))
-        is_new = is_numeric and fingerprint != self._after_load.get(entry.path)
-        return is_new and any(path.startswith(f"{owner}.") for path in self.paths)
+        has_changed_since_load = is_numeric and fingerprint != self._after_load.get(entry.path)
+        return has_changed_since_load and any(path.startswith(f"{owner}.") for path in self.paths)
 
 
 def _fingerprints(survey: AttributeSurvey) -> dict[str, Any]:

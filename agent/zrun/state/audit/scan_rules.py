@@ -32,8 +32,8 @@ def is_transparent(value: Any) -> bool:
         return False
     if type(value).__module__.startswith("zrun."):
         return False
-    known = isinstance(value, (Dataset, Sampler, Namespace, SimpleNamespace))
-    return known or callable(value) or is_dataclass(value) or bool(usage_of(type(value)).user_classes)
+    is_data_or_settings = isinstance(value, (Dataset, Sampler, Namespace, SimpleNamespace))
+    return is_data_or_settings or callable(value) or is_dataclass(value) or bool(usage_of(type(value)).user_classes)
 
 
 def state_attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
@@ -54,7 +54,8 @@ def state_attributes(owner: Any, *, in_loader: bool) -> dict[str, Any]:
         names -= usage.forward_output_names  # assigned by forward() and never read, such as attention maps
     names -= declared_transient(owner)  # listed by the user in `zrun_transient`
 
-    # A private name counts only if the user's methods mention it, and a dict only in an object of the user's class.
+    # Leave out a library's bookkeeping: private names that the user's methods never mention, names with "cache", and
+    # dicts in objects that have no class of the user's. The audit does not warn of state that hides in those.
     return {
         name: attributes[name]
         for name in names

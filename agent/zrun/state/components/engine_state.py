@@ -41,7 +41,6 @@ class EngineState:
         self.partitions_by_tensor_id = {
             id(partition.tensor): partition for model in models.values() for partition in model.partitions
         }
-        """The partitions of sharded parameters, by the id of their tensor."""
         self._masters = {
             id(adapter.optimizer()): groups
             for adapter in self.adapters.values()
@@ -153,10 +152,10 @@ class EngineState:
 
 def fill_converted(source: CheckpointReader, shard: Shard) -> None:
     """Fill a shard from a tensor that may have been saved in another dtype."""
-    staged = shard.local.to(source.dtype(shard.name))
-    source.read_into_shard(replace(shard, local=staged))
-    if staged is not shard.local:
-        shard.local.copy_(staged)
+    in_saved_dtype = shard.local.to(source.dtype(shard.name))
+    source.read_into_shard(replace(shard, local=in_saved_dtype))
+    if in_saved_dtype is not shard.local:
+        shard.local.copy_(in_saved_dtype)
 
 
 def _modules_outside_engines(model: ModuleIndex) -> list[torch.nn.Module]:

@@ -27,15 +27,16 @@ def seed_step(seed: int, rank: int, step: int) -> None:
 
 def capture(*, devices: bool = True, states: GlobalStates | None = None) -> dict[str, Any]:
     """Return this rank's generator states, or earlier `states`, as values and tensors that a checkpoint can hold."""
-    (version, words, gauss), of_torch, of_numpy = states or current_states()
+    # The two tuples that are unpacked here are those of `random.getstate()` and `numpy.random.get_state()`.
+    (version, words, gauss), torch_state, numpy_state = states or current_states()
     state: dict[str, Any] = {
         "python": [version, torch.tensor(words, dtype=torch.int64, device="cpu"), gauss],
-        "torch": of_torch,
+        "torch": torch_state,
     }
     if devices and (generators := device_generators()):
         state["cuda"] = [generator.get_state() for generator in generators]  # the stored key, for any accelerator
-    if of_numpy is not None:
-        kind, keys, position, has_gauss, cached = of_numpy
+    if numpy_state is not None:
+        kind, keys, position, has_gauss, cached = numpy_state
         saved = torch.tensor(keys.tolist(), dtype=torch.int64, device="cpu")
         state["numpy"] = [kind, saved, int(position), int(has_gauss), float(cached)]
     return state
@@ -45,20 +46,22 @@ def apply(state: dict[str, Any]) -> list[str]:
     """Restore the states from `capture` and return warnings. Generators without a saved state are unchanged."""
     warnings: list[str] = []
     if "cuda" in state:
-        here = device_generators()
-        if len(here) != len(state["cuda"]):
-            warnings.append(f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(here)} are in use here")
-        for generator, saved in zip(here, state["cuda"], strict=False):
+        generators = device_generators()
+        if len(generators) != len(state["cuda"]):
+            warnings.append(
+                f"RNG states of {len(state['cuda'])} CUDA devices were saved, {len(generators)} are in use here"
+            )
+        for generator, saved in zip(generators, state["cuda"], strict=False):
             generator.set_state(saved)
 
     version, words, gauss = state["python"]
-    of_numpy = None
+    numpy_state = None
     if "numpy" in state and numpy_random() is None:
         warnings.append("NumPy's RNG state was saved, but the script has not imported NumPy before its loop")
     elif "numpy" in state:
         kind, keys, *rest = state["numpy"]
-        of_numpy = kind, keys.tolist(), *rest
-    GlobalStates((version, tuple(words.tolist()), gauss), state["torch"], of_numpy).apply()
+        numpy_state = kind, keys.tolist(), *rest
+    GlobalStates((version, tuple(words.tolist()), gauss), state["torch"], numpy_state).apply()
     return warnings
 
 

@@ -56,6 +56,7 @@ def publish(prefix: StoragePath, manifest: Manifest, warn: Callable[[str], None]
     reached("rename")  # named after the step that follows the manifest on an ordinary disk
     try:
         for name in store.folders(directory):
+            # A folder that is not named like a save gets the step -1, and so stays. So does a later attempt's save.
             step, attempt = parse_in_place_name(name) or (-1, 0)
             if step == manifest.step and attempt <= manifest.attempt and name != prefix.name:
                 pruning.discard_save(directory, directory / name, warn)

@@ -35,7 +35,7 @@ _SEALED_INLINE: Final = 1 << 20
 class Overlap:
     """How to copy shards while the next step runs.
 
-    `can_copy_later(name)` is true for a shard that stays unchanged until the next update, and so can be copied on `stream`.
+    `can_copy_later(name)` is true for a shard that stays unchanged until the next update. It is copied on `stream`.
     """
 
     stream: SideStream
@@ -43,11 +43,11 @@ class Overlap:
 
 
 class Snapshots:
-    """One rank's two slots: the target, which `take` overwrites, and the one that keeps the previous snapshot.
+    """One rank's two slots: the *target*, which `take` overwrites, and the *kept* one, with the previous snapshot.
 
     A new snapshot is `pending` until every rank has sealed it. The caller then calls `confirm`, which swaps the slots.
-    Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `slots_being_read` that no
-    save is still reading the target.
+    Otherwise the next `take` overwrites the same slot again. Before a `take`, the caller checks with `slots_being_read`
+    that no save is still reading the target.
 
     `paths` has the slots of each rank on this node. `origin` names this job, attempt and rank, for the slots' headers.
     `resumed` is the step that this attempt resumed from.
@@ -74,7 +74,6 @@ class Snapshots:
         self._lent: Slot | None = None
         """The slot from which a save is writing a checkpoint."""
         self._in_use: Callable[[], bool] | None = None
-        """Says whether that save is still reading the lent slot."""
 
     # Ranks on one node split the shards that they have in common. Those that this rank copies are its *share*.
 
@@ -101,7 +100,7 @@ class Snapshots:
         return slot
 
     def prepare_other(self, state: CapturedState, omitted: Container[int]) -> Slot:
-        """Map the other slot and return it, without destroying the snapshot that it holds."""
+        """Map the kept slot and return it, without destroying the snapshot that it holds."""
         slot = self._kept
         # `copies` are the tensors in a mapped slot. Do not map it again, because a save may be reading them.
         if not slot.copies:
@@ -127,11 +126,11 @@ class Snapshots:
         self.pending = None
 
         share = self._share_of(state)
-        held_shards = [state.shards[index] for index in share.indices]
+        share_shards = [state.shards[index] for index in share.indices]
         header = cast("SlotHeader", {**self._origin.header(state.progress, state.values), **share.header_fields})
         # The slot numbers only its own shards: with the share [0, 3, 5], the shard with index 3 is at *position* 1.
         content_ids = {position: omitted[index] for position, index in enumerate(share.indices) if index in omitted}
-        copied = {position: shard for position, shard in enumerate(held_shards) if position not in content_ids}
+        shards_to_copy = {position: shard for position, shard in enumerate(share_shards) if position not in content_ids}
         tensors = self._tensors(state, omitted)
 
         slot = self._target
@@ -141,10 +140,12 @@ class Snapshots:
         snapshot = Snapshot(state.progress.step, self.size_of(state, omitted), setup_s, share.indices, bool(omitted))
 
         # A frozen tensor is not copied again if the slot already has it with the same fingerprint.
-        frozen = {position: shard.local for position, shard in copied.items() if shard.name in state.frozen_names}
+        frozen = {
+            position: shard.local for position, shard in shards_to_copy.items() if shard.name in state.frozen_names
+        }
         deferrable = {
             position
-            for position, shard in copied.items()
+            for position, shard in shards_to_copy.items()
             if overlap and overlap.can_copy_later(shard.name) and overlap.stream.accepts(shard.local)
         }
         # `fill` copies the tensors now, except for the deferrable ones, which it returns with their destinations.
@@ -152,11 +153,11 @@ class Snapshots:
         slot.omit(content_ids)
 
         self._side_copy = None
-        # Whether sealing in the background takes CPU time away from training.
-        contended = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
-        seal = partial(seal_snapshot, slot, header, snapshot, contended)
+        # The sealing thread competes with training if the rank has only one thread, or trains on the CPU.
+        sealing_slows_training = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
+        seal = partial(seal_snapshot, slot, header, snapshot, sealing_slows_training)
         if overlap and deferred_pairs:
-            self._copy_during_next_step(overlap.stream, deferred_pairs, held_shards, seal)
+            self._copy_during_next_step(overlap.stream, deferred_pairs, share_shards, seal)
         elif snapshot.bytes <= _SEALED_INLINE:
             slot.seal(header)
             snapshot.sealed = True
@@ -170,7 +171,7 @@ class Snapshots:
         self,
         stream: SideStream,
         deferred_pairs: Mapping[int, tuple[torch.Tensor, torch.Tensor]],
-        held_shards: Sequence[Shard],
+        share_shards: Sequence[Shard],
         seal: Callable[..., None],
     ) -> None:
         """Start to copy the deferred tensors on `stream`. A thread completes that copy, and then seals the target."""
@@ -179,7 +180,7 @@ class Snapshots:
             self._sealing.start(lambda: seal(side=copy, threads=self._threads))
 
         try:
-            names = [held_shards[position].name for position in deferred_pairs]
+            names = [share_shards[position].name for position in deferred_pairs]
             self._side_copy = stream.start([*deferred_pairs.values()], names, finish_on_thread)
         except BaseException:
             # The deferred tensors were not copied, so the next `fill` must not skip any as unchanged.
@@ -228,7 +229,7 @@ class Snapshots:
         self._sealing.wait()
 
     def confirm(self) -> None:
-        """Let the other slot be overwritten. Call it once every rank has sealed the pending snapshot."""
+        """Make the kept slot the next target. Call it once every rank has sealed the pending snapshot."""
         self.pending = None
         self._target, self._kept = self._kept, self._target
 

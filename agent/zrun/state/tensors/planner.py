@@ -45,9 +45,9 @@ class Comparison:
 
     Say that ranks 0 and 1 have one shard, `bias`, with equal content, and that rank 0 is chosen to write it:
 
-                  groups        equal       writes         writers
-        rank 0    [[(0, 1)]]    [(0, 1)]    {0: "bias"}    [(0,)]
-        rank 1    [[]]          [(0, 1)]    {}             [(0,)]
+                  holders_by_content   equal_ranks   shards_to_write   writer_ranks
+        rank 0    [[(0, 1)]]           [(0, 1)]      {0: "bias"}       [(0,)]
+        rank 1    [[]]                 [(0, 1)]      {}                [(0,)]
     """
 
     holders_by_content: list[list[Ranks]]
@@ -57,7 +57,7 @@ class Comparison:
     shards_to_write: dict[int, str]
     """The shards that this rank writes to a checkpoint, and under which name."""
     writer_ranks: list[tuple[int, ...]]
-    """The ranks among the `equal_ranks` ones that write the shard to a checkpoint."""
+    """Those of the `equal_ranks` that write the shard to a checkpoint."""
 
 
 def assign_writers(
@@ -67,18 +67,21 @@ def assign_writers(
     most_writers: int | None = None,
     preferred: range | None = None,
 ) -> Comparison:
-    """Plan for `rank`, given its shards' verdicts. In a group with `preferred` ranks, only those write."""
-    equal, groups = _unpack(verdicts)
-    writers: list[tuple[int, ...]] = [()] * len(shards)
-    writes: dict[int, str] = {}
+    """Plan for `rank`, given its shards' verdicts.
+
+    If a group of equal ranks has `preferred` ones, only those write, as when only the first node has the directory.
+    """
+    equal_ranks, holders_by_content = _unpack(verdicts)
+    writer_ranks: list[tuple[int, ...]] = [()] * len(shards)
+    shards_to_write: dict[int, str] = {}
     common_shards_by_group: dict[Ranks, list[int]] = {}
     for index, (role, _, _) in enumerate(verdicts):
         if role == Role.OWN:
             # Every rank stores its own copy, even if some other ranks have an equal one.
-            writers[index] = equal[index]
-            writes[index] = per_rank_name(shards[index].name, rank)
+            writer_ranks[index] = equal_ranks[index]
+            shards_to_write[index] = per_rank_name(shards[index].name, rank)
         elif role == Role.COMMON:
-            common_shards_by_group.setdefault(equal[index], []).append(index)
+            common_shards_by_group.setdefault(equal_ranks[index], []).append(index)
 
     for group, indices in common_shards_by_group.items():
         sizes = {index: shards[index].bytes for index in indices}
@@ -88,14 +91,14 @@ def assign_writers(
         for index in sorted(indices, key=lambda index: (-sizes[index], _tie_breaker(shards[index]))):
             load, writer = loads[0]
             heapq.heapreplace(loads, (load + sizes[index], writer))
-            writers[index] = (writer,)
+            writer_ranks[index] = (writer,)
             if writer == rank:
-                writes[index] = shards[index].name
-    return Comparison(groups, equal, writes, writers)
+                shards_to_write[index] = shards[index].name
+    return Comparison(holders_by_content, equal_ranks, shards_to_write, writer_ranks)
 
 
 def _unpack(verdicts: Sequence[ShardVerdict]) -> tuple[list[Ranks], list[list[Ranks]]]:
-    """Return a Comparison's `equal_ranks` and `holders_by_content`. Many shards share a verdict, so nothing is unpacked twice."""
+    """Return `equal_ranks` and `holders_by_content`. Many shards share a verdict, so nothing is unpacked twice."""
     unpacked: dict[str, Ranks] = {}
 
     def ranks_of(packed: PackedRanks) -> Ranks:
@@ -105,12 +108,12 @@ def _unpack(verdicts: Sequence[ShardVerdict]) -> tuple[list[Ranks], list[list[Ra
         return unpacked[text]
 
     distinct = {id(verdict): verdict for verdict in verdicts}
-    equal = {}
-    groups = {}
-    for verdict_id, (_, packed_equal, packed_groups) in distinct.items():
-        equal[verdict_id] = ranks_of(packed_equal)
-        groups[verdict_id] = [ranks_of(packed) for packed in packed_groups]
-    return [equal[id(verdict)] for verdict in verdicts], [groups[id(verdict)] for verdict in verdicts]
+    equal_ranks = {}
+    holders = {}
+    for verdict_id, (_, packed_equal, packed_holders) in distinct.items():
+        equal_ranks[verdict_id] = ranks_of(packed_equal)
+        holders[verdict_id] = [ranks_of(packed) for packed in packed_holders]
+    return [equal_ranks[id(verdict)] for verdict in verdicts], [holders[id(verdict)] for verdict in verdicts]
 
 
 def _choose_writers(group: Ranks, size: int, most_writers: int | None, preferred: range | None) -> list[int]:

@@ -108,9 +108,8 @@ class CheckpointReader:
         """The whole tensor on the CPU."""
         tensor = torch.empty(self.shape(name), dtype=self.dtype(name), device="cpu")
         self.read_into_shard(Shard.from_whole_tensor(name, tensor))
-        if (
-            self.missing_tensors is not None and name in self.missing_tensors
-        ):  # `read_into_shard` has left the new tensor uninitialized
+        # A missing tensor cannot be tolerated here, because the new one would stay uninitialized.
+        if self.missing_tensors is not None and name in self.missing_tensors:
             raise self._missing_error(name)
         return tensor
 
@@ -124,7 +123,7 @@ class CheckpointReader:
         self._reads.finish()
 
     def start_fill(self, shard: Shard) -> None:
-        """Like `read_into_shard`, but the shard is undefined until `finish`, so that several shards are read at once."""
+        """Begin a `read_into_shard`. The shard is undefined until `finish`, so that several can be read at once."""
         name = self._stored_name_of_shard(shard)
         entry = self.manifest.tensors[name]
         if tuple(entry.shape) != shard.shape or dtype_of(entry.dtype, shard.name) != shard.local.dtype:
@@ -133,11 +132,11 @@ class CheckpointReader:
                 f"here it is {shard.local.dtype}{list(shard.shape)}"
             )
 
-        missing_elements = shard.local.numel()
-        if not missing_elements:
+        unfilled_count = shard.local.numel()
+        if not unfilled_count:
             return
         for chunk in self._chunks(name, shard):
-            if missing_elements <= 0:
+            if unfilled_count <= 0:
                 break
             overlap = find_overlap(chunk, shard)
             if overlap is None:
@@ -146,22 +145,22 @@ class CheckpointReader:
                 self._copy_omitted(chunk, _as_frozen_shard(chunk, entry), shard, overlap)
             else:
                 self._queue_read(chunk, shard, overlap)
-            missing_elements -= math.prod(end - begin for begin, end in overlap)
-        if missing_elements > 0:
-            raise CheckpointError(f"{shard.name}: {missing_elements} of {shard.local.numel()} elements are missing")
+            unfilled_count -= math.prod(end - begin for begin, end in overlap)
+        if unfilled_count > 0:
+            raise CheckpointError(f"{shard.name}: {unfilled_count} of {shard.local.numel()} elements are missing")
 
     def _queue_read(self, chunk: Chunk, shard: Shard, overlap: Bounds) -> None:
         """Start to read a stored chunk into the shard. The queue verifies its digest."""
         target = shard.local.detach()
         label = f"{chunk.file}: {shard.name}"
         source = StoredRange(self._file(chunk.file), chunk.start, chunk.end, chunk.digest, label)
-        is_same_piece = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
+        is_exactly_the_shard = chunk.offsets == list(shard.offsets) and chunk.shape == list(target.shape)
         stored_dtype = self.values.get(STORED_DTYPES, {}).get(shard.name)
         dtype = dtype_of(stored_dtype, shard.name) if stored_dtype else target.dtype
         if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
             raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
 
-        if is_same_piece and _takes_raw_bytes(target) and dtype == target.dtype:
+        if is_exactly_the_shard and _takes_raw_bytes(target) and dtype == target.dtype:
             # The bytes can go straight into the tensor.
             self._reads.read(source, target)
         else:
@@ -185,6 +184,7 @@ class CheckpointReader:
         """Like `_stored_name`. But a rank may have several shards of a tensor, and its own copy of only some."""
         name = self._stored_name(shard.name)
         has_both_names = name != shard.name and self.has_tensor(shard.name)
+        # Fall back to the shared copy if the rank's own lacks this shard. An empty shard needs nothing from either.
         if has_both_names and shard.bytes and not self._has_part(name, shard):
             return shard.name
         return name
@@ -266,7 +266,7 @@ class CheckpointReader:
     def _copy_omitted(self, chunk: Chunk, frozen: FrozenShard, shard: Shard, overlap: Bounds) -> None:
         """Fill in an omitted chunk. Nothing is read if the script has already built the same content in the shard."""
         present = part_of_shard(shard, overlap)
-        # `frozen.local_shape` is the chunk's shape. Its checksum can be compared only if the shard covers the whole chunk.
+        # The checksum is that of the whole chunk, so it can be compared only if the shard covers all of the chunk.
         if present.shape == frozen.local_shape and content_ids([present]) == [frozen.content_id]:
             return
 

@@ -28,7 +28,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 
 class BatchNamer:
-    """Listens to each `next(iterator)` of the training thread. `record` describes that iterator's current pass.
+    """Listens to each `next(iterator)` of the training thread. A *pass* is one iteration over a loader.
 
     A batch is named as early as possible, which depends on the loader:
 
@@ -51,7 +51,7 @@ class BatchNamer:
         self._is_in_stream = False
         """The rank reads a stream. A loader inside that stream gives its batches to it, and not to the script."""
 
-    def read(self, iterator: Any, record: PassRecord) -> Observation:
+    def read(self, iterator: Any, pass_record: PassRecord) -> Observation:
         """Show the batch that the rank waits for, and afterwards the one that the script has received.
 
         This generator surrounds one read. At its `yield`, it is sent the batch's content and the read's exception.
@@ -59,37 +59,37 @@ class BatchNamer:
         if self._rank.session_sets_batch_ids:
             self._guard.disabled = True  # a Session names them from now on
             return
-        if not record.in_training_thread or self._is_in_stream:
+        if not pass_record.in_training_thread or self._is_in_stream:
             return
 
         self._indices = None
         self._reading = None
         # A stream's batch has no name yet, so for a stream this only stops showing the previous batch.
-        if record.indices_in_workers or record.is_stream:
-            self._show_awaited(iterator, record.indices)
+        if pass_record.indices_in_workers or pass_record.is_stream:
+            self._show_awaited(iterator, pass_record.indices)
 
-        self._is_in_stream = record.is_stream
+        self._is_in_stream = pass_record.is_stream
         self._data.is_reading = True
         content, error = yield  # torch reads the batch here
         self._is_in_stream = False
 
-        if record.is_stream and error is None:
+        if pass_record.is_stream and error is None:
             # `_num_yielded` is the batch's number even after a resume: zrun and StatefulDataLoader both restore it.
             self._reading = name_stream_batch(iterator._num_yielded, content)  # noqa: SLF001
-        elif record.indices is not self._indices:
+        elif pass_record.indices is not self._indices:
             # Another batch is shown than the one that was read. Either the workers deliver out of order, or the dataset
             # has read from a loader of its own meanwhile.
-            self._show_awaited(iterator, record.indices)
+            self._show_awaited(iterator, pass_record.indices)
 
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
-            self._pass_on_received(iterator, record, ends_pass=error is not None)
+            self._pass_on_received(iterator, pass_record, ends_pass=error is not None)
 
-    def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
+    def request(self, iterator: Any, pass_record: PassRecord, indices: Any) -> Any:
         """Show the batch whose indices torch has just taken from the sampler, if the rank will load it itself."""
-        loads_indices_itself = not record.indices_in_workers and not record.is_stream
-        if loads_indices_itself and record.in_training_thread and not self._rank.session_sets_batch_ids:
-            self._show_awaited(iterator, record.indices)
+        loads_indices_itself = not pass_record.indices_in_workers and not pass_record.is_stream
+        if loads_indices_itself and pass_record.in_training_thread and not self._rank.session_sets_batch_ids:
+            self._show_awaited(iterator, pass_record.indices)
         return indices
 
     def _show_awaited(self, iterator: Any, indices: Any) -> None:
@@ -101,37 +101,34 @@ class BatchNamer:
             self._rank.batch_record.write(batch.name, samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
-    def _pass_on_received(self, iterator: Any, record: PassRecord, *, ends_pass: bool) -> None:
+    def _pass_on_received(self, iterator: Any, pass_record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and have those shown and recorded.
 
-        Usually that is the batch just read. The pass's ReadAhead holds it back if a prefetcher is `prefetch_depth` by 1 or more.
+        Usually that is the batch just read. Behind a prefetcher it is an earlier one, which the pass's ReadAhead holds.
         """
         received_batches = self._received
-        # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks. Their batches are
-        # only collected, in the list `diverted_batches`.
+        # Some reads are not for this rank's script, as when Accelerate has rank 0 read for all ranks.
         if received_batches.diverted_batches is not None:
             if self._reading is not None:
                 received_batches.diverted_batches.append(self._reading)
             return
 
-        # `record.listener_data` holds what the listeners keep for this pass, by class.
-        if ReadAhead not in record.listener_data:
-            if self._reading is None and record.indices is None:  # nothing is known of any batch of this pass
+        # The first read of a pass creates its ReadAhead, which is stored under its class.
+        if ReadAhead not in pass_record.listener_data:
+            if self._reading is None and pass_record.indices is None:  # nothing is known of any batch of this pass
                 self._rank.show_batch(None)
                 return
-            record.listener_data[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
+            pass_record.listener_data[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
 
-        read_ahead = record.listener_data[ReadAhead]
-        training = not (
-            record.is_evaluation or self._rank.is_replaying_batches
-        )  # a resume rereads batches to skip them
+        read_ahead = pass_record.listener_data[ReadAhead]
+        # A resume replays batches only to skip them.
+        training = not (pass_record.is_evaluation or self._rank.is_replaying_batches)
 
+        # The call stack tells the prefetch depth if it shows a plain `for` loop or a framework's loader.
         if read_ahead.prefetch_depth is None:
-            learn_from_caller(
-                read_ahead
-            )  # sets `prefetch_depth` if the stack shows a plain `for` loop or a framework's loader
-        # Failing that, ReadAhead infers `prefetch_depth` from the autograd work between the reads, which `computation_counts()` counts.
-        # Outside training there is no such work, so assume that there is no prefetcher.
+            learn_from_caller(read_ahead)
+        # Failing that, ReadAhead infers the depth from the autograd work between the reads. Outside training there is
+        # no such work, so assume that there is no prefetcher.
         if not training and read_ahead.prefetch_depth is None:
             read_ahead.prefetch_depth = 0
 

@@ -40,10 +40,9 @@ class PassEvidence:
     follows_training: bool
     """The process had trained before the pass began."""
     read_count: int = 0
-    """The batches that it has handed out."""
     is_trained_on: bool = False
     for_loop_id: object = None
-    """Identifies the `for` statement that reads it, if one does."""
+    """None unless a `for` statement reads the pass."""
     substitute_indices: set[int] = field(default_factory=set)
     """The indices that it has read in the place of bad samples."""
 
@@ -70,7 +69,10 @@ class ReadRounds:
         self._steps = optimizer_steps_of(rank)
         self._backward = rank.part(backward_loss.BackwardLoss)
         self._round: dict[weakref.ref[Any], PassEvidence | None] = {}
-        """The passes of the current round, by iterator. One with None counts as a loader, but is not judged itself."""
+        """The passes of the current round, by iterator.
+
+        A stream or an ended pass has None. It counts as a loader in the round, but is not judged itself.
+        """
 
         # Earlier values of three counters. A change shows training, a forward pass or `model.eval()` since then.
         self._work_before_round = 0
@@ -81,33 +83,33 @@ class ReadRounds:
         """Return a count that grows with every backward pass and update."""
         return self._steps.step_call_count + self._backward.backward_count
 
-    def after_read(self, iterator: Any, record: PassRecord, current: PassEvidence | None, *, has_batch: bool) -> None:
-        """Add a read to the round. `current` is the evidence about its pass, or None for an IterableDataset."""
+    def after_read(self, iterator: Any, record: PassRecord, evidence: PassEvidence | None, *, has_batch: bool) -> None:
+        """Add a read to the round. `evidence` is about its pass, or None for an IterableDataset."""
         if not has_batch:
             # The pass is over, but a prefetcher may still hold its last batch. So it stays in the round, or else the
             # training on that batch would be credited to another loader.
-            current = None
-        if current is not None:
-            current.read_count += 1
+            evidence = None
+        if evidence is not None:
+            evidence.read_count += 1
         if not record.in_training_thread or record.is_evaluation:
             return
         # An iterator that is freed leaves the round, as after a peek with `next(iter(loader))`.
-        self._round[weakref.ref(iterator, self._leave_round)] = current
+        self._round[weakref.ref(iterator, self._leave_round)] = evidence
         self._nodes_at_last_read = _autograd_nodes()
         self._evaluations_at_last_read = self._steps.evaluation_count
-        if current is not None and not current.is_trained_on:
-            current.for_loop_id = _reading_loop()
+        if evidence is not None and not evidence.is_trained_on:
+            evidence.for_loop_id = _reading_loop()
 
     def _leave_round(self, iterator: weakref.ref[Any]) -> None:
         self._round.pop(iterator, None)
 
     def before_read(self, record: PassRecord) -> None:
         """End the round if the script has trained since it began, and note on which passes."""
-        work = self.training_work_count()
-        if work == self._work_before_round or not record.in_training_thread:
+        work_count = self.training_work_count()
+        if work_count == self._work_before_round or not record.in_training_thread:
             return
 
-        self._work_before_round = work
+        self._work_before_round = work_count
         passes = list(self._round.values())
         self._round.clear()
         # The usual step: the round's only pass is already known to be trained on.
@@ -115,8 +117,8 @@ class ReadRounds:
             return
 
         # Several passes count as one loader only if the same `for` statement reads them all.
-        loops = {None if evidence is None else evidence.for_loop_id for evidence in passes}
-        is_one_loader = len(passes) == 1 or (len(loops) == 1 and None not in loops)
+        for_loop_ids = {None if evidence is None else evidence.for_loop_id for evidence in passes}
+        is_one_loader = len(passes) == 1 or (len(for_loop_ids) == 1 and None not in for_loop_ids)
         has_forward = _autograd_nodes() != self._nodes_at_last_read
         has_evaluation = self._steps.evaluation_count != self._evaluations_at_last_read
         is_proof = is_one_loader and has_forward and not has_evaluation
@@ -126,17 +128,17 @@ class ReadRounds:
             if is_proof or self._continues_training(evidence):
                 self._mark_trained(evidence)
 
-    def _continues_training(self, current: PassEvidence) -> bool:
+    def _continues_training(self, evidence: PassEvidence) -> bool:
         """Return whether an earlier pass of the same loader was trained on."""
-        trained = self.trained_loaders.get(current.dataset_name)
-        sampler = current.sampler_ref()
+        trained = self.trained_loaders.get(evidence.dataset_name)
+        sampler = evidence.sampler_ref()
         return trained is not None and sampler is not None and trained.sampler_ref() is sampler
 
-    def _mark_trained(self, current: PassEvidence) -> None:
-        current.is_trained_on = True
-        known = self.trained_loaders.get(current.dataset_name)
-        lead = current.read_count if known is None else min(current.read_count, known.reads_before_training)
-        self.trained_loaders[current.dataset_name] = TrainedLoader(current.sampler_ref, lead)
+    def _mark_trained(self, evidence: PassEvidence) -> None:
+        evidence.is_trained_on = True
+        known = self.trained_loaders.get(evidence.dataset_name)
+        fewest_reads = evidence.read_count if known is None else min(evidence.read_count, known.reads_before_training)
+        self.trained_loaders[evidence.dataset_name] = TrainedLoader(evidence.sampler_ref, fewest_reads)
 
 
 def _autograd_nodes() -> int:

@@ -43,7 +43,7 @@ class ReceivedBatches:
         """The name of the latest pass. It is cleared at that pass's first training batch, which begins an epoch."""
         self._pass_count = 0
         self._computed_at_batch_start: object = None
-        """The result of `computation_counts` when the current batch began. None if no further batch may join that one."""
+        """The `computation_counts` when the current batch began. None if no further micro-batch may join it."""
 
     @contextmanager
     def ignoring_batches(self) -> Iterator[None]:
@@ -74,19 +74,21 @@ class ReceivedBatches:
     def add(self, batches: list[NamedBatch], pass_name: str, *, training: bool, ends_pass: bool = False) -> None:
         """Show and record the batches that a read has given to the script.
 
-        They join the current batch if they are further micro-batches of it, and otherwise begin a new one. Batches that
-        are only read to return a resumed loader to its position (`is_replaying_batches`) are left out.
+        They join the current batch if they are further micro-batches of it, and otherwise begin a new one.
         """
-        computed = self.computation_counts()
-        is_same_computation = training and computed == self._computed_at_batch_start
+        counts = self.computation_counts()
+        # An evaluation creates no autograd nodes, so equal counts say nothing there, and each of its reads is a batch.
+        is_same_computation = training and counts == self._computed_at_batch_start
         is_full = self._micro_batch_count >= _MAX_MICRO_BATCHES
+        # The loader has ended and no prefetcher has a batch left, so a later fault must not be blamed on the last one.
         is_exhausted = ends_pass and not batches
         if is_full or is_exhausted or not is_same_computation:
             self._current_id = None
             self._micro_batch_count = 0
             self._data.release()
-            self._computed_at_batch_start = computed if training else None
+            self._computed_at_batch_start = counts if training else None
 
+        # A resume reads batches only to return the loader to its position. The script does not train on those.
         if self._rank.is_replaying_batches:
             batches = []
         for batch in batches:

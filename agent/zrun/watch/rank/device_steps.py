@@ -19,7 +19,7 @@ from zrun.watch.objects.devices import record_event, synchronize
 from zrun.watch.objects.wrappers import as_object_list
 
 MAX_PENDING: Final = 256
-"""Further steps get no event, which only widens the range."""
+"""The most steps that wait with an event. Further ones get none, so an error is traced to a wider range of steps."""
 
 
 class DeviceSteps:
@@ -36,7 +36,7 @@ class DeviceSteps:
     def __init__(self, model: Any, step: int, sync_steps: Sequence[int], warn: Callable[[str], None]) -> None:
         self.last_finished_step = step
         """The newest step whose kernels are known to have succeeded."""
-        # The step before the range must have finished too.
+        # Also synchronize the step before the range, so that its error cannot surface in the range's first step.
         self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
         self._pending: deque[tuple[int, torch.Event]] = deque()
         """The steps that the device may not have finished, oldest first, each with the event recorded at its end."""

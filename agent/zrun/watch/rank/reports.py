@@ -31,14 +31,15 @@ class Reports:
         return bool(self._pending)
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Take the values as they are now. Copies from a device are enqueued on its current stream."""
+        """Queue the values as they are now, for `flush`. Copies from a device are enqueued on its current stream."""
         self._pending.append(_Report(step, *_take(metrics)))
 
     def submit(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Add a report, and deliver all that are ready."""
-        values, copied = _take(metrics)
-        if copied or self._pending:
-            self._pending.append(_Report(step, values, copied))
+        """Like `add`, but also deliver all reports that are ready."""
+        values, copy_events = _take(metrics)
+        # A report must wait for its copies from the device, and also behind earlier reports, to keep the order.
+        if copy_events or self._pending:
+            self._pending.append(_Report(step, values, copy_events))
             self.flush(wait=False)
         else:
             self._deliver(step, values)
@@ -79,6 +80,7 @@ def _device_scalar(value: Any) -> torch.Tensor | None:
     if not isinstance(value, torch.Tensor) or not has_streams(value.device.type) or value.numel() != 1:
         return None
     plain = value.detach()
+    # A replicated DTensor has its whole value on this rank. Reading any other DTensor would need a collective.
     if is_sharded(plain) and all(placement.is_replicate() for placement in plain.placements):
         plain = plain.to_local()
     return plain if type(plain) is torch.Tensor else None

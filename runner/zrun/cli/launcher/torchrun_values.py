@@ -31,8 +31,8 @@ OPTIONS: Final = (
 _LOOPBACK: Final = "127.0.0.1"
 
 
-def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | None, spec: JobSpec) -> Torchrun:
-    """Return `base` with the values for these options. `meeting`, the rendezvous, is None on one node. Raises Wrong.
+def resolve(base: Torchrun, options: Mapping[str, str], node_rendezvous: Rendezvous | None, spec: JobSpec) -> Torchrun:
+    """Return `base` with the values for these options. `node_rendezvous` is None on one node. Raises Wrong.
 
     The ranks' MASTER_ADDR and MASTER_PORT are:
 
@@ -41,10 +41,12 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
         one node, standalone or c10d                          this machine, and a free port
         one node, static                                      as given; a taken port is replaced unless the job names it
     """
-    static = options.get("rdzv-backend", "static") == "static"
+    is_static = options.get("rdzv-backend", "static") == "static"
     has_port = bool(options.get("rdzv-endpoint")) or "master-port" in options
     # Given no port on a single node, a newer torchrun acts as if --standalone had been given.
-    standalone = "standalone" in options or (not meeting and static and not has_port and not _has_default_port())
+    standalone = "standalone" in options or (
+        not node_rendezvous and is_static and not has_port and not _has_default_port()
+    )
     values = replace(
         base,
         role=options.get("role", "default"),
@@ -54,11 +56,15 @@ def resolve(base: Torchrun, options: Mapping[str, str], meeting: Rendezvous | No
         signals=_read_signals(options["signals-to-handle"]) if "signals-to-handle" in options else base.signals,
     )
 
-    if meeting is not None:
+    if node_rendezvous is not None:
         # An elastic job keeps the rendezvous port open for nodes that join later, so it cannot be the MASTER_PORT.
-        fixed = static and spec.nodes_min == spec.nodes_max
-        return replace(values, address=meeting.host, port=meeting.port, port_required=True) if fixed else values
-    if standalone or not static:
+        uses_given_port = is_static and spec.nodes_min == spec.nodes_max
+        return (
+            replace(values, address=node_rendezvous.host, port=node_rendezvous.port, port_required=True)
+            if uses_given_port
+            else values
+        )
+    if standalone or not is_static:
         return replace(values, address=_if_local(options.get("local-addr") or socket.getfqdn()))
 
     if endpoint := options.get("rdzv-endpoint"):

@@ -56,8 +56,8 @@ class EventPipeline:
     """Holds each event's actions back until the event is durable.
 
     `emit` hands the event to the journal's writer thread, lets the machines decide, and queues their actions in
-    `_pending`. The journal later calls `handle_commit`, which runs them in order. `replay` makes the same decisions for a
-    stored event, but only restores the orders and completes the run files.
+    `_pending`. The journal later calls `handle_commit`, which runs them in order. `replay` makes the same decisions for
+    a stored event, but only restores the orders and completes the run files.
     """
 
     def __init__(
@@ -138,8 +138,8 @@ class EventPipeline:
     def _decide(self, entry: Entry) -> list[tuple[JobRecord, list[Action]]]:
         """Pass the event to each job that it concerns, and return those jobs with their actions.
 
-        A job that was restored from a saved state already reflects the events up to its `restored_event_number`, and does not get
-        them again.
+        A job that was restored from a saved state already reflects the events up to its `restored_event_number`, and
+        does not get them again.
         """
         self.event_count += 1
         self.last_n = entry.n
@@ -149,8 +149,9 @@ class EventPipeline:
             self._state.jobs[record.id] = record
             recipients = [record]
         elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared):
-            # The roster keeps the join tokens, and the faults ("strikes") that count towards a node's quarantine.
+            # The registry keeps the join tokens, and the faults ("strikes") that count towards a node's quarantine.
             self._state.node_registry.handle(entry.event, entry.at)
+            # Of these events, jobs need only NodeCleared, which lets them use an excluded node again.
             recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
         elif entry.job is None:
             # Include finished jobs: a resume must not rely on stale node reports.
@@ -174,7 +175,7 @@ class EventPipeline:
         return decisions
 
     def _jobs_excluding(self, node: str, n: int) -> list[JobRecord]:
-        """Return the live jobs that have excluded this node, and whose saved state precedes event `n`."""
+        """Return the unfinished jobs that have excluded this node, and whose saved state precedes event `n`."""
         jobs = (
             job
             for job in self._state.unfinished_jobs.values()

@@ -102,7 +102,7 @@ class JobViews:
         if not self._job.has_ended:
             view["steps_per_s"] = self.steps_per_s
             view["stragglers"] = [straggler.to_dict() for straggler in self._watch.straggler_detector.current]
-            # `timeout_conflict_warning` warns that the script's collective timeout would expire before the watchdog acts.
+            # There is a conflict if the script's collective timeout would expire before the watchdog acts.
             view["warnings"] += [self._watch.timeout_conflict_warning] if self._watch.timeout_conflict_warning else []
         return self._with_timestamps(self._with_reported_values(view))
 
@@ -187,6 +187,7 @@ class JobViews:
     def restore_from_verdict(self, verdict: dict[str, Any]) -> None:
         """Restore from verdict.json what the journal lacks: first-step measurements and a finished job's ranks."""
         self._measured = verdict.get("measured")
+        # The file may be older than the journal, as when the coordinator died before it could rewrite it.
         is_current = verdict.get("state") == self._job.state.value and verdict.get("attempt") == self._job.attempt
         if self._job.has_ended and is_current:
             unjournaled = ("nodes", "total_steps", "step_s", "time")
@@ -202,16 +203,16 @@ class JobViews:
 
     def _first_step_measurements(self) -> dict[str, Any] | None:
         """Return first-step measurements, from the previous attempt until all nodes have reported new ones."""
-        current = self._job.latest_attempt
-        previous = self._measured
-        if current is None or (previous is not None and previous.get("attempt") == current.number):
-            return previous
+        attempt = self._job.latest_attempt
+        known_measurements = self._measured
+        if attempt is None or (known_measurements is not None and known_measurements.get("attempt") == attempt.number):
+            return known_measurements
 
         measurements = []
-        for name in current.nodes:
+        for name in attempt.nodes:
             report = self._table.nodes[name].last_report_with_rows(self._job.job) if name in self._table.nodes else None
-            if report is None or report.attempt != current.number or not report.measured:
-                return previous
+            if report is None or report.attempt != attempt.number or not report.measured:
+                return known_measurements
             measurements.append(report.measured)
-        self._measured = {**merge_measurements(measurements), "attempt": current.number}
+        self._measured = {**merge_measurements(measurements), "attempt": attempt.number}
         return self._measured

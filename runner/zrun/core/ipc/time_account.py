@@ -83,14 +83,14 @@ class Account(NamedTuple):
 
 
 def sum_accounts(accounts: Sequence[Account], divisor: int = 1) -> Account:
-    """Add accounts up. The result sees what any of them sees: only some ranks of a pipeline read data."""
-    sees = 0
+    """Add accounts up. A wait counts as measured if any rank measures it: only some ranks of a pipeline read data."""
+    wait_flags = 0
     for account in accounts:
-        sees |= account.measured_wait_flags
+        wait_flags |= account.measured_wait_flags
     steps = sum(account.steps for account in accounts)
     total_s = sum(account.total_s for account in accounts)
     columns = zip(*(account.parts_s for account in accounts), strict=True)
-    return Account(sees, steps / divisor, total_s / divisor, tuple(sum(column) / divisor for column in columns))
+    return Account(wait_flags, steps / divisor, total_s / divisor, tuple(sum(column) / divisor for column in columns))
 
 
 def mean_account(accounts: Iterable[Account]) -> Account:
@@ -113,14 +113,14 @@ def job_account(accounts: Mapping[int, Account]) -> Account:
 
 
 def unpack_accounts(block: bytes) -> dict[int, Account]:
-    """Return the accounts by rank, without malformed ones."""
+    """Return the accounts by rank, without malformed ones and those of ranks that have completed no step."""
     if len(block) % RECORD.size:
         return {}
 
     accounts = {}
-    for rank, sees, steps, total_s, *parts_s in RECORD.iter_unpack(block):
+    for rank, wait_flags, steps, total_s, *parts_s in RECORD.iter_unpack(block):
         if steps > 0 and math.isfinite(sum((steps, total_s, *parts_s))):
-            accounts[rank] = Account(sees, steps, total_s, tuple(parts_s))
+            accounts[rank] = Account(wait_flags, steps, total_s, tuple(parts_s))
     return accounts
 
 

@@ -5,7 +5,7 @@ device has reached. A stalled device that is ahead of another member of its grou
 reached the same collective, the communication itself is stuck and no rank can be singled out.
 
 For example, both hosts have enqueued all_reduce #20, but rank 0's GPU has reached #17 and rank 1's only #16.
-`resolve_waits` marks rank 0 as `is_inside_collective` #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
+`resolve_waits` marks rank 0 as waiting inside #17. `diagnose_device_stall` then follows that wait, and reports rank 1's
 device as stuck. The hang detector calls the two in that order.
 
 `standings` maps each rank to its *positions*, one for each process group. A position has the `sequence` number and `op`
@@ -79,9 +79,9 @@ def _is_known(position: GroupPosition, row: RankRow) -> bool:
 
 def _inside_oldest(position: GroupPosition, oldest: int) -> GroupPosition:
     """Mark a position as waiting, and move it back to the collective numbered `oldest` if that one's `op` is known."""
-    # All collectives from `same_op_from_sequence` on had the position's `op`. The operations of earlier ones are unknown.
-    same_op = position.same_op_from_sequence <= oldest
-    return replace(position.back_to(oldest) if same_op else position, is_inside_collective=True)
+    # A position knows only the latest run of equal operations, such as all_reduce from #15 to #17.
+    is_op_known = position.same_op_from_sequence <= oldest
+    return replace(position.back_to(oldest) if is_op_known else position, is_inside_collective=True)
 
 
 def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
@@ -91,7 +91,6 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     """
     if not any(observed.device_stalled for observed in live_ranks):
         return None
-    # `records_collectives` says that zrun records the rank's collectives at all.
     if not all(observed.group_positions and observed.records_collectives for observed in live_ranks):
         return None
     if mismatch := _find_mismatch(live_ranks):
@@ -100,7 +99,7 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
     # Follow the waits across the groups. The cause's `culprits` are the ranks at which they end.
     cause = find_wait_cause({observed.rank: observed.group_positions for observed in live_ranks})
     awaited = [observed for observed in live_ranks if cause is not None and observed.rank in cause.culprits]
-    # A rank is `awaits_peers_or_device` if it waits for peers or for its device. An awaited rank that does neither is to blame.
+    # A rank that others wait for, and that waits for nothing itself, is to blame.
     if cause is not None and (culprits := [observed for observed in awaited if not observed.awaits_peers_or_device]):
         return Diagnosis.with_others_waiting(live_ranks, cause.kind, culprits, cause.because)
     if unblocked := [observed for observed in live_ranks if not observed.awaits_peers_or_device]:
@@ -121,7 +120,7 @@ def _diagnose_unseen_wait(live_ranks: Sequence[ObservedRank], unblocked: list[Ob
     """
     stalled_ranks = format_ranks(observed.rank for observed in live_ranks if observed.device_stalled)
     reason = f"the device of {stalled_ranks} is stalled, and others are not"
-    # Blame them only if all are past their timeout (`is_past_timeout`) and use no CPU. Otherwise they may still be working.
+    # Blame them only if all are past their timeout and use no CPU. Otherwise they may still be working.
     if all(observed.is_past_timeout and observed.row.cpu_cores_used < IDLE_CPU for observed in unblocked):
         return Diagnosis.with_others_waiting(live_ranks, "behind", unblocked, [reason])
     return Diagnosis.with_others_waiting(live_ranks, "inconclusive", live_ranks, [reason])

@@ -59,27 +59,27 @@ class Limits:
 
     The hang detector records each step, phase and false alarm, and asks `of` for a phase's timeout. A value from the
     job file comes first. Otherwise the timeout is a multiple of the longest recorded duration. Until the warm-up is
-    over, that comes from the previous attempt, which has passed it on through `learned_timings`, or from the first steps.
+    over, that comes from the previous attempt's `learned_timings`, or from the first steps.
 
     If the slowest recent step took 4 s, for example, the step timeout is 20 s. After a step of 200 s it is capped at
     600 s, and after one of 500 s it is 750 s, because it always leaves half a step to spare.
     """
 
     def __init__(self, watchdog: Watchdog, learned: LearnedTimings | None = None) -> None:
-        before = learned or LearnedTimings()
+        previous = learned or LearnedTimings()
         self._watchdog = watchdog
 
         # The previous attempt's longest ordinary step and longest warm-up step.
-        self._previous_step_s = before.step_s
-        self._previous_warm_s = before.warm_s
+        self._previous_step_s = previous.step_s
+        self._previous_warm_s = previous.warm_s
 
         # This attempt's durations: of step 1, of the longest other warm-up step, and of recent ordinary steps.
         self._first_s = self._warm_s = 0.0
         self._steps: deque[float] = deque(maxlen=_RECENT_STEPS)
 
         # These accumulate over all attempts.
-        self._phases = dict(before.phases_s)
-        self._pauses = list(before.pauses_s)
+        self._phases = dict(previous.phases_s)
+        self._pauses = list(previous.pauses_s)
 
     def record_step(self, seconds: float, index: int) -> None:
         """Record a step's duration on its slowest rank. `index` counts from 1 within this attempt."""
@@ -151,14 +151,14 @@ class Limits:
     def _slowest_recent_step_s(self) -> float:
         return max(self._steps, default=self._previous_step_s)
 
-    def _step_limit(self, warm: bool) -> Limit:
+    def _step_limit(self, is_warming_up: bool) -> Limit:
         watchdog = self._watchdog
         if watchdog.step_s is not None:
             return Limit("step", watchdog.step_s, "watchdog.step")
 
         floor = max(watchdog.min_step_s, self._pause_floor())
-        if warm or not self._steps:
-            return self._early_step_limit(floor, warm)
+        if is_warming_up or not self._steps:
+            return self._early_step_limit(floor, is_warming_up)
 
         slowest = self._slowest_recent_step_s()
         seconds = _scale_and_clamp(slowest, floor)
@@ -171,7 +171,7 @@ class Limits:
             "step", seconds, f"learned: {seconds / slowest:.3g} x the slowest recent step of {format_seconds(slowest)}"
         )
 
-    def _early_step_limit(self, floor: float, warm: bool) -> Limit:
+    def _early_step_limit(self, floor: float, is_warming_up: bool) -> Limit:
         """Return the step timeout before this attempt has typical timings, capped at `first_step`."""
         ceiling = _configured_limit("first_step", self._watchdog.first_step_s).seconds
         if self._previous_step_s:
@@ -180,9 +180,9 @@ class Limits:
             source = "an earlier attempt"
         elif self._first_s or self._warm_s:
             # Step 1 is usually by far the slowest, so it counts only while the warm-up lasts.
-            slowest = max(self._first_s, self._warm_s) if warm else self._warm_s
+            slowest = max(self._first_s, self._warm_s) if is_warming_up else self._warm_s
             source = "the first steps"
-            early_floor = FIRST_FLOOR_S if warm else WARM_FLOOR_S
+            early_floor = FIRST_FLOOR_S if is_warming_up else WARM_FLOOR_S
         else:
             return Limit("step", ceiling, f"same as first_step until {WARM_UP} steps have completed")
         return Limit("step", min(ceiling, _scale_and_clamp(slowest, max(floor, early_floor))), f"learned from {source}")

@@ -46,6 +46,7 @@ def find_root_cause(
     # ECHO and OURS are never the rank's own doing.
     own_failure = likeliest if likeliest is not None and root_cause_weight(likeliest) <= Weight.WEAK else None
 
+    # A suspicion is `cleared` once the detector has withdrawn it.
     if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
         return hang_verdict(suspicion, ordered)
     if own_failure is not None:
@@ -62,18 +63,18 @@ def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:
     return list({(failure.rank, failure.node): failure for failure in failures}.values())
 
 
-def _outweighs_hang(likeliest: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
-    """Return whether the likeliest of the `failures` explains the incident better than the suspected hang."""
-    if likeliest is None or likeliest.kind is FailureKind.HUNG:
+def _outweighs_hang(own_failure: Failure | None, suspicion: Suspected, failures: Sequence[Failure]) -> bool:
+    """Return whether `own_failure`, the best-weighted of the `failures`, explains the incident better than a hang."""
+    if own_failure is None or own_failure.kind is FailureKind.HUNG:
         return False
     # `noticed` describes an exception that the script has caught. The suspect stalled afterwards, so it did hang.
-    if likeliest.rank in suspicion.ranks and likeliest.noticed:
+    if own_failure.rank in suspicion.ranks and own_failure.noticed:
         return False
     # A node or the suspect itself has failed, which only looked like a hang.
-    if likeliest.kind is FailureKind.NODE or likeliest.rank in suspicion.ranks:
+    if own_failure.kind is FailureKind.NODE or own_failure.rank in suspicion.ranks:
         return True
     # The suspect has merely exited early, while another rank has a real error.
-    if suspicion.kind == "early-exit" and root_cause_weight(likeliest) is Weight.CAUSE:
+    if suspicion.kind == "early-exit" and root_cause_weight(own_failure) is Weight.CAUSE:
         return True
 
     # Any other failure wins only over a suspicion that zrun has neither proved nor acted on.

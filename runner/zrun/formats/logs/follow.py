@@ -4,7 +4,8 @@ A log that exceeds `logs.max_size` is replaced by a copy without its middle (see
 a logical offset, which that does not change. It has a text form, so that a remote client can resume from it.
 
 The removed middle is the file's `Gap`. `to_physical` converts a logical offset to a *physical* one, in the file as it
-is now, and `to_logical` converts it back.
+is now, and `to_logical` converts it back. If the file has become 600 bytes shorter, a line behind the gap with the
+logical offset 1000 has the physical offset 400.
 """
 
 import os

@@ -27,6 +27,7 @@ def choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice
     """Choose for a job file or a named command: the requeued run, or else the last run of this training."""
     slurm = request.slurm
     slurm_job_runs = [run for run in runs if slurm and run.slurm and run.slurm.id == slurm.id]
+    # A requeue repeats the command, --fresh included. It is checked first, so that it does not start the run over.
     if slurm and (requeued := _find_requeued_by_name(slurm, slurm_job_runs)):
         return resume_requeued(requeued, slurm)
     if request.fresh:
@@ -37,53 +38,54 @@ def choose_by_name(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice
     if runs_with_once_key and not last_of_training(runs):
         return _choose_on_cluster(request, runs_with_once_key[0])
 
-    newest = last_of_training(slurm_job_runs) or last_of_training(runs)
-    if newest is None:
+    # A run of this Slurm job is preferred to those of other launches.
+    last_run = last_of_training(slurm_job_runs) or last_of_training(runs)
+    if last_run is None:
         return _explain_other_trainings(runs)
     if request.on_cluster:
-        return _choose_on_cluster(request, newest)
-    return _continue_if_unfinished(request, newest)
+        return _choose_on_cluster(request, last_run)
+    return _continue_if_unfinished(request, last_run)
 
 
 def last_of_training(runs: Sequence[PastRun]) -> PastRun | None:
     """Return the newest run with the same arguments if it is unfinished, or else the newest run of this training.
 
-    The result may have ended for good, which the caller must check.
+    The caller must check whether the result has *ended for good*: in any final state other than preempted.
     """
-    same = next((run for run in runs if run.relation is Relation.SAME), None)
-    if same is not None and is_unfinished(same):
-        return same
+    same_arguments_run = next((run for run in runs if run.relation is Relation.SAME), None)
+    if same_arguments_run is not None and is_unfinished(same_arguments_run):
+        return same_arguments_run
     return next((run for run in runs if run.relation is not Relation.OTHER), None)
 
 
-def _continue_if_unfinished(request: LaunchRequest, newest: PastRun) -> RunChoice:
+def _continue_if_unfinished(request: LaunchRequest, last_run: PastRun) -> RunChoice:
     """Continue the last run of this training, unless it is still in use or has ended for good."""
-    if newest.occupying_slurm_status is not None:  # another Slurm job holds it
-        return follow_or_refuse_held(request, newest, newest.occupying_slurm_status)
+    if last_run.occupying_slurm_status is not None:  # another Slurm job holds it
+        return follow_or_refuse_held(request, last_run, last_run.occupying_slurm_status)
 
-    job = newest.job
-    if newest.state in ENDED_FOR_GOOD:
+    job = last_run.job
+    if last_run.state in ENDED_FOR_GOOD:
         resume_command = f"`zrun resume {job}`" if request.source is Source.JOB_FILE else f"--resume={job}"
-        advice = "" if newest.state == JobState.SUCCEEDED else f"; {resume_command} would continue it"
-        return RunChoice(None, f"the last run of {request.name}, {job}, is {newest.state}{advice}")
-    if newest.is_live:
+        advice = "" if last_run.state == JobState.SUCCEEDED else f"; {resume_command} would continue it"
+        return RunChoice(None, f"the last run of {request.name}, {job}, is {last_run.state}{advice}")
+    if last_run.is_live:
         raise UsageError(
-            f"{job} is live ({newest.state or 'starting'}) at {newest.address or 'an address not known yet'}",
+            f"{job} is live ({last_run.state or 'starting'}) at {last_run.address or 'an address not known yet'}",
             f"follow it with `zrun logs -f {job}`, stop it with `zrun stop {job}`, or pass --fresh",
         )
-    return resume_unfinished(newest)
+    return resume_unfinished(last_run)
 
 
-def _find_requeued_by_name(slurm: SlurmJob, allocation_runs: Sequence[PastRun]) -> PastRun | None:
+def _find_requeued_by_name(slurm: SlurmJob, slurm_job_runs: Sequence[PastRun]) -> PastRun | None:
     """Return the run that a requeue of this Slurm job has interrupted, if it is clear which one that is.
 
     A requeue runs the same batch script again. That script may hold a sweep, so the arguments decide. It may also draw
     a random tag, so its only run is taken even with other arguments.
     """
-    interrupted = [run for run in allocation_runs if run.slurm and slurm.requeued_since(run.slurm)]
+    interrupted = [run for run in slurm_job_runs if run.slurm and slurm.requeued_since(run.slurm)]
     if run := last_of_training(interrupted):
         return run
-    if len(allocation_runs) == len(interrupted) == 1 and interrupted[0].state != JobState.SUCCEEDED:
+    if len(slurm_job_runs) == len(interrupted) == 1 and interrupted[0].state != JobState.SUCCEEDED:
         return interrupted[0]
     return None
 
@@ -92,32 +94,33 @@ def _explain_other_trainings(runs: Sequence[PastRun]) -> RunChoice:
     """Start a new run, and name an unfinished one that the user may have meant."""
     run = next((run for run in runs if is_unfinished(run) and not run.is_live), None)
     if run is None:
-        if held := next((run for run in runs if run.occupying_slurm_status is not None), None):
-            why = f"{held.job} is live, but this launch differs from it: {held.differences}"
+        if occupied_run := next((run for run in runs if run.occupying_slurm_status is not None), None):
+            why = f"{occupied_run.job} is live, but this launch differs from it: {occupied_run.differences}"
             return RunChoice(None, f"{why}; starting another run")
         return NEW_RUN
     why = f"{run.job} did not finish, but this launch differs from it: {run.differences}"
     return RunChoice(None, f"{why}; starting a new run (--resume={run.job} would continue that one)")
 
 
-def _choose_on_cluster(request: LaunchRequest, newest: PastRun) -> RunChoice:
-    """Choose at a standalone coordinator, given the newest run of this training there."""
-    job = newest.job
+def _choose_on_cluster(request: LaunchRequest, last_run: PastRun) -> RunChoice:
+    """Choose at a standalone coordinator, given the last run of this training there."""
+    job = last_run.job
     address = request.place
-    if newest.is_live and not request.attach:
-        raise UsageError(f"{job} is live ({newest.state}) at {address}", "stop it, or pass --attach or --fresh")
-    if newest.is_live and request.once_key and newest.once_key not in ("", request.once_key):
+    if last_run.is_live and not request.attach:
+        raise UsageError(f"{job} is live ({last_run.state}) at {address}", "stop it, or pass --attach or --fresh")
+    if last_run.is_live and request.once_key and last_run.once_key not in ("", request.once_key):
         raise UsageError(
             f"{job} is live at {address}, but was launched with another --once key",
             "stop it first, or pass --fresh; following it would ignore this launch's settings",
         )
 
-    if newest.state == JobState.PREEMPTED:
-        return RunChoice(newest.folder, f"{job} was preempted; resuming it at {address}")
-    if newest.is_live or (request.once_key and newest.once_key == request.once_key):
-        condition = "live" if newest.is_live else newest.state
-        return RunChoice(newest.folder, f"{job} is {condition} at {address}; following it", needs_no_start=True)
+    if last_run.state == JobState.PREEMPTED:
+        return RunChoice(last_run.folder, f"{job} was preempted; resuming it at {address}")
+    # A launch with the same --once key never runs the job a second time, so it follows even a run that has ended.
+    if last_run.is_live or (request.once_key and last_run.once_key == request.once_key):
+        condition = "live" if last_run.is_live else last_run.state
+        return RunChoice(last_run.folder, f"{job} is {condition} at {address}; following it", needs_no_start=True)
     resume_command = f"`zrun resume {job} --coordinator {address}`"
     return RunChoice(
-        None, f"the last run of {request.name}, {job}, is {newest.state}; {resume_command} would continue it"
+        None, f"the last run of {request.name}, {job}, is {last_run.state}; {resume_command} would continue it"
     )

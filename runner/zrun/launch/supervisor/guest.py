@@ -89,10 +89,9 @@ class GuestSupervisor(Supervision[Service]):
     def terminate(self) -> None:
         """Tell the supervisor that the verdict has been read."""
         self.is_verdict_delivered = True  # the loop need no longer keep the coordinator for the viewer
+        # Interrupt `wait`, which watches the other end of this pipe.
         with suppress(OSError):
-            os.write(
-                self._wakeup_write_fd, b"!"
-            )  # interrupts `wait`, which watches this pipe's other end, `_wakeup_read_fd`
+            os.write(self._wakeup_write_fd, b"!")
 
     def _run_and_release(self) -> None:
         try:
@@ -122,12 +121,12 @@ class GuestSupervisor(Supervision[Service]):
                 guests.send(child.connection, asdict(offer), [log.fileno()])
                 child.pid = console.peer_pid(child.connection)
             except OSError:
-                # The program has died. The command's supervisor either replaces it, or gives up and ends this process.
+                # The service has died. The command's supervisor either replaces it, or gives up and ends this process.
                 self._disconnect(child)
                 child.next_start_at = time.monotonic() + _RECONNECT_S
                 return
         child.start_ticks = read_start_time(child.pid)  # tells the process from a later one with the same pid
-        child.started_at = time.monotonic()  # when this service began
+        child.started_at = time.monotonic()
 
     def collect_exits(self, now: float) -> None:
         self._shims = [shim for shim in self._shims if shim.poll() is None]
@@ -148,7 +147,7 @@ class GuestSupervisor(Supervision[Service]):
     def _read(self, service: Service, connection: socket.socket) -> None:
         try:
             message, descriptors = guests.receive(connection)
-        except OSError:
+        except OSError:  # a broken connection counts as an exit with an unknown code
             message = {"do": guests.EXIT, "code": None}
             descriptors = []
         if message["do"] == guests.START_SHIM:

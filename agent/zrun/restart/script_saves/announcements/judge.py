@@ -43,16 +43,18 @@ class SaveJudge:
     def note_optimizers(self) -> None:
         """Call on the training thread when the script writes a file of a save."""
         optimizers = optimizer_steps_of(self._rank).once_per_step_optimizers()
+        # If zrun knows no optimizer, it assumes that there is one with state.
         self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
 
     def announce_save(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
         """Announce the save of `step`. `next_s` is the expected time until the next save."""
-        judge = self._rank.part(FrameworkTerms).judge
-        if judge is None:
+        framework_judge = self._rank.part(FrameworkTerms).judge
+        if framework_judge is None:
             announce(self._rank, step, path, next_s, self._terms_of_script(Path(path), is_export=is_export))
-        elif (chosen := judge(step)) is not None:
+        elif (chosen := framework_judge(step)) is not None:
             # `path` may also cover what the script has saved after the same step, such as the final model.
             checkpoint, terms = chosen
+            # A checkpoint on one node's own disk is not announced, because the other nodes could not load it.
             if self._is_shared(checkpoint.absolute()):
                 announce(self._rank, step, checkpoint, next_s, terms)
 
@@ -74,22 +76,22 @@ class SaveJudge:
     def _way_to_resume(self, path: Path, *, is_export: bool) -> str | None:
         """Say how the script would load the save, such as "by setting its --resume", or return None if it would not."""
         resumption = self._tracker.resumption
-        way = self._tracker.handover.describe_restart()
-        # zrun fills in a resume option by itself only if every node sees the save.
-        if way is not None and not self._rank.settings.restart_args and not self._is_shared(path):
-            way = None
+        way_to_resume = self._tracker.handover.describe_restart()
+        # Without the user's `restart.args`, zrun must fill in an option itself. It does not if a node lacks the save.
+        if way_to_resume is not None and not self._rank.settings.restart_args and not self._is_shared(path):
+            way_to_resume = None
 
         # The script is known to resume if it has done so in this attempt, or if it uses zrun's Resumable, whose saver
         # writes the script's checkpoints and not zrun's state.
         savers = training_of(self._rank).savers
         has_own_resume = bool(savers) and not savers[0].saves_state
         if resumption.has_loaded_own() or has_own_resume:
-            return way or "which it loads by itself"
+            return way_to_resume or "which it loads by itself"
 
         # Otherwise promise no resume from mere weights, or if this attempt has started over despite a checkpoint.
-        if way is None or is_export or resumption.started_over:
+        if way_to_resume is None or is_export or resumption.started_over:
             return None
-        return f"{way}, which is untried so far"
+        return f"{way_to_resume}, which is untried so far"
 
     def _describe_lack(self, *, is_export: bool) -> str:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""
@@ -110,11 +112,12 @@ class SaveJudge:
 
         For example, a script may end by writing only its weights to the file that held its full checkpoint.
         """
-        replaced = [path for path in save.state_files if path in announced.state_files]
-        if replaced and all(map(file_types.is_complete, replaced)):
+        overwritten_files = [path for path in save.state_files if path in announced.state_files]
+        # A file that is still incomplete does not show yet what the new save holds.
+        if overwritten_files and all(map(file_types.is_complete, overwritten_files)):
             is_export = latest.is_export(save)
             terms = SaveTerms(resumable=False, lacks=self._describe_lack(is_export=is_export), is_export=is_export)
-            announce(self._rank, save.id.step, os.path.commonpath(replaced), terms=terms)
+            announce(self._rank, save.id.step, os.path.commonpath(overwritten_files), terms=terms)
 
 
 def _may_have_state(optimizer: Any) -> bool:

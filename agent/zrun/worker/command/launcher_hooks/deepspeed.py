@@ -33,7 +33,7 @@ def hook(hooks: Patches) -> None:
 def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
     """If the process is the node's first rank, run the whole launch as a job and exit, instead of starting it."""
     _executable, command, _workdir, variables = arguments
-    # Once `declined_launches` has an entry, zrun's hooks leave this launcher alone.
+    # An entry in `declined_launches` switches zrun's hooks off. A process that gets no `env=` of its own is no rank.
     if declined_launches or not variables:
         return
     is_first_rank = variables.get("LOCAL_RANK") == "0" and "CROSS_RANK" in variables
@@ -44,8 +44,8 @@ def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
     # Switch this hook off, even if the launch is taken over: it must ignore the process that zrun itself starts.
     declined_launches.append(launch)
 
-    is_even = int(variables["WORLD_SIZE"]) == int(variables["CROSS_SIZE"]) * int(variables["LOCAL_SIZE"])
-    if "--bind_cores_to_rank" in sys.argv or not is_even:
+    has_equal_nodes = int(variables["WORLD_SIZE"]) == int(variables["CROSS_SIZE"]) * int(variables["LOCAL_SIZE"])
+    if "--bind_cores_to_rank" in sys.argv or not has_equal_nodes:
         # The first rank does not show how the others are started. Tell the user, and let DeepSpeed start them all.
         stand_in.report_escape("its ranks differ in their cores, or its nodes in their ranks", command)
         return
@@ -65,6 +65,7 @@ def _describe_launch(command: list[str], variables: dict[str, str]) -> Launch:
         f"--master-port={variables['MASTER_PORT']}",
     ]
     words = list(command)
+    # DeepSpeed passes --local_rank to each rank. With --no_local_rank, such a word is the user's own, and stays.
     if "--no_local_rank" not in sys.argv and "--local_rank=0" in words:
         words[words.index("--local_rank=0")] = _RANK_ARGUMENT
 

@@ -68,13 +68,13 @@ def _locate(target: Target) -> tuple[RunFolder, StoragePath, list[str]]:
 def _format_recorded(contents: BatchContents) -> list[str]:
     """Format a batch whose samples the ranks have recorded, with what earlier attempts had in its place."""
     if contents["skipped"]:
-        usage = "skipped"
+        step_label = "skipped"
     elif contents["step"]:
-        usage = f"step {contents['step']}"
+        step_label = f"step {contents['step']}"
     else:
-        usage = "used in no step"
+        step_label = "used in no step"
 
-    lines = [f"{usage}, attempt {contents['attempt']}"]
+    lines = [f"{step_label}, attempt {contents['attempt']}"]
     if contents["samples"]:
         lines[0] += f", {len(contents['samples'])} samples, as {contents['samples_are']}"
     lines += _format_shares(contents["ranks"])
@@ -82,7 +82,7 @@ def _format_recorded(contents: BatchContents) -> list[str]:
     for earlier_batch in contents["earlier"]:
         difference = "other samples" if contents["samples"] else "another position or content"
         lines += [
-            f"{usage}, attempt {earlier_batch['attempt']}, had {difference}",
+            f"{step_label}, attempt {earlier_batch['attempt']}, had {difference}",
             *_format_shares(earlier_batch["ranks"]),
         ]
     if len(uses := contents["uses"]) > 1:
@@ -105,9 +105,9 @@ def _format_batch(contents: BatchContents) -> list[str]:
     if contents["ranks"]:
         return _format_recorded(contents)
 
-    usage = "skipped" if contents["skipped"] else f"step {contents['step']}"
+    step_label = "skipped" if contents["skipped"] else f"step {contents['step']}"
     data_order = contents["data"]
-    head = f"{contents['batch']}: {usage}, epoch {contents['epoch']}, {len(contents['samples'])} samples"
+    head = f"{contents['batch']}: {step_label}, epoch {contents['epoch']}, {len(contents['samples'])} samples"
     lines = [
         head if contents["known_end"] else f"{head} (fewer if its epoch ended in it)",
         f"  {contents['samples_are']}: {', '.join(map(str, contents['samples']))}",

@@ -106,18 +106,20 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     except Wrong as wrong:
         raise Wrong(f"--nnodes: {wrong.message}", wrong.suggestion) from None
 
-    meeting = None
+    node_rendezvous = None
     if max_nodes > 1:
-        meeting = _read_rendezvous(options, max_nodes, translation)
+        node_rendezvous = _read_rendezvous(options, max_nodes, translation)
         options = _without(options, torchrun.RENDEZVOUS)
     elif options.get("rdzv-backend", "static") == "static" and options.get("node-rank", "0") != "0":
         raise Wrong(f"--node-rank is {options['node-rank']}, but the job has one node", "add --nnodes")
+    # A word such as "auto" or "gpu" stands for the number of devices.
     if options.get("nproc-per-node", "").isalpha():
         options["nproc-per-node"] = _count_devices(options["nproc-per-node"], translation)
 
     spec = _build_spec(options, overrides, program, translation)
-    spec = _with_torchrun_settings(spec, given, meeting)
+    spec = _with_torchrun_settings(spec, given, node_rendezvous)
     spec = hide_secrets(spec, translation.environment)
+    # `--set` may have changed the size, which would then no longer match the rendezvous that was read above.
     if spec.nodes_max != max_nodes or not isinstance(spec.nproc_per_node, int):
         raise Wrong("the job's size was not given by torchrun's options", "use --nnodes and --nproc-per-node")
     for notice in translation.notices:
@@ -128,7 +130,9 @@ def read_command(given: dict[str, str], overrides: list[str], program: list[str]
     if layout is not None and spec.secrets:
         console.say("zrun: the job has secrets, so its redacted logs are shown in place of the ranks' streams")
         layout = None
-    return Request(inherited.inherit_non_utf8(spec), meeting, LocalRanks(spec.nproc_per_node, shown_ranks), layout)
+    return Request(
+        inherited.inherit_non_utf8(spec), node_rendezvous, LocalRanks(spec.nproc_per_node, shown_ranks), layout
+    )
 
 
 def _without(options: dict[str, str], names: Container[str]) -> dict[str, str]:
@@ -137,12 +141,12 @@ def _without(options: dict[str, str], names: Container[str]) -> dict[str, str]:
 
 def _read_rendezvous(options: dict[str, str], max_nodes: int, translation: Translation) -> rendezvous.Rendezvous:
     """Return where the nodes meet, and set the job's fields for the rendezvous's timeouts and id."""
-    meeting = rendezvous.parse(options, max_nodes, translation.note_ignored_option)
-    translation.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else meeting.timeout_s}s")
-    translation.set("placement.gather", f"{meeting.last_call_s}s")
-    if meeting.id:
-        translation.set(f"labels.{rendezvous.ID_LABEL}", meeting.id)
-    return meeting
+    node_rendezvous = rendezvous.parse(options, max_nodes, translation.note_ignored_option)
+    translation.set("placement.wait", f"{_TASK_WAIT_S if slurm_job.step() else node_rendezvous.timeout_s}s")
+    translation.set("placement.gather", f"{node_rendezvous.last_call_s}s")
+    if node_rendezvous.id:
+        translation.set(f"labels.{rendezvous.ID_LABEL}", node_rendezvous.id)
+    return node_rendezvous
 
 
 def _build_spec(options: dict[str, str], overrides: list[str], program: list[str], translation: Translation) -> JobSpec:
@@ -165,10 +169,12 @@ def _build_spec(options: dict[str, str], overrides: list[str], program: list[str
     return load_command(translation, options.get("name") or name_for(translation.run), overrides, on_this_machine=True)
 
 
-def _with_torchrun_settings(spec: JobSpec, given: dict[str, str], meeting: rendezvous.Rendezvous | None) -> JobSpec:
+def _with_torchrun_settings(
+    spec: JobSpec, given: dict[str, str], node_rendezvous: rendezvous.Rendezvous | None
+) -> JobSpec:
     """Add what torchrun would tell the ranks, such as the store's port, and the options to store with the job."""
     stored_options = {name: value for name, value in given.items() if name in _PASSED_ON}
-    torchrun_settings = torchrun_values.resolve(Torchrun(options=stored_options), given, meeting, spec)
+    torchrun_settings = torchrun_values.resolve(Torchrun(options=stored_options), given, node_rendezvous, spec)
     # The signals of `--signals-to-handle` must reach the script as they are. If they were preemption signals too, an
     # agent that gets one from the scheduler would send the script SIGTERM first.
     preempt = msgspec.structs.replace(
@@ -251,13 +257,17 @@ def start(request: Request, command: Command, node: rendezvous.Node | None, obse
 
 
 def _start_node(
-    spec: JobSpec, command: Command, meeting: rendezvous.Rendezvous, node: rendezvous.Node, options: LaunchOptions
+    spec: JobSpec,
+    command: Command,
+    node_rendezvous: rendezvous.Rendezvous,
+    node: rendezvous.Node,
+    options: LaunchOptions,
 ) -> int:
     """Run one node of a job with several. The first node starts the coordinator, and any other joins it."""
     token = token_from_env()
     if not token:
         # Without a token in the environment, the nodes must read it from a run directory that they share.
-        refuse_isolated_pod(command.runs_dir, meeting.host)
+        refuse_isolated_pod(command.runs_dir, node_rendezvous.host)
     elif not (len(token) >= 16 and token.isascii() and token.isprintable()):
         raise UsageError(f"{env.TOKEN} must have at least 16 ASCII characters", "create one: openssl rand -hex 32")
 
@@ -266,20 +276,24 @@ def _start_node(
 
         assert options.shown_ranks is not None
         inherited.print_python(spec_to_dict(spec))
-        return join(spec, meeting, options.shown_ranks, command.runs_dir, options.output_layout, options.observer)
+        return join(
+            spec, node_rendezvous, options.shown_ranks, command.runs_dir, options.output_layout, options.observer
+        )
 
     inherited.print_warnings(spec_to_dict(spec))
     backend = Backend(
-        rendezvous.listen_address(meeting),
+        rendezvous.listen_address(node_rendezvous),
         # Under Slurm, SIGTERM may mean `scancel`, which stops the job instead of preempting it.
         term_stops=slurm_job.from_env() is not None,
-        port=meeting.port,
+        port=node_rendezvous.port,
         node=node.name,
-        address=rendezvous.published_address(meeting),
+        address=rendezvous.published_address(node_rendezvous),
     )
     # torch's store needs the given port, so the coordinator listens on another one, to which nodes are referred.
     if spec.torchrun is not None and spec.torchrun.port:
-        backend = replace(backend, port=free_port(besides=meeting.port), referral_port=meeting.port)
+        backend = replace(backend, port=free_port(besides=node_rendezvous.port), referral_port=node_rendezvous.port)
     # Under srun, `placement.wait` is short by default. The first join still gets the rendezvous's timeout.
-    timeout_s = max(meeting.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
+    timeout_s = (
+        max(node_rendezvous.timeout_s, spec.placement.wait_s or 0) if slurm_job.step() else spec.placement.wait_s
+    )
     return launch_embedded(spec, command, replace(options, backend=backend, token=token, join_timeout_s=timeout_s))

@@ -34,12 +34,11 @@ class Absence:
     found_dead_at: float | None = None
     """When its agent was found to be dead."""
     is_declared_lost: bool = False
-    """The job machine has already declared it lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """A node that was in contact, and whose ranks entered or left no collective, from `still_since` to `last_heard_at`."""
+    """A node in contact, whose ranks entered or left no collective from `still_since` to `last_heard_at`."""
 
     still_since: float
     last_heard_at: float
@@ -57,7 +56,7 @@ def is_proved_down(absence: Absence, witness: Witness) -> bool:
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
     """Return the absent nodes whose ranks may still be running because the attempt has made progress."""
     # An extension needs a collective of all nodes. So there is none once any node has been gone for a whole lease.
-    # That holds for a lost node, unless it was declared lost early because its agent had died.
+    # A node that was declared lost has been gone that long, unless the recent death of its agent was the reason.
     for absence in absent:
         has_died_recently = absence.found_dead_at is not None and now - absence.found_dead_at < lease_s
         if absence.is_declared_lost and not has_died_recently:

@@ -61,21 +61,23 @@ def force_stop(context: EventContext, why: str = "a fault interrupted the stop")
 def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     """Handle a node's list of failures, which replaces its previous list."""
     job = context.job
-    current = job.latest_attempt
-    if current is None or event.attempt != current.number or not is_member(job, event.node):
+    attempt = job.latest_attempt
+    # Ignore a late report about an earlier attempt, and one from a node that has no part in this attempt.
+    if attempt is None or event.attempt != attempt.number or not is_member(job, event.node):
         return
 
     failures = [failure for failure in map(_parse_failure, event.failures) if failure is not None]
     for failure in failures:
-        current.last_step = max(current.last_step or 0, failure.step or 0) or None
-        current.completed_by_any = max(current.completed_by_any, failure.completed_step or 0)
+        attempt.last_step = max(attempt.last_step or 0, failure.step or 0) or None
+        attempt.completed_by_any = max(attempt.completed_by_any, failure.completed_step or 0)
     # Keep each node's last list from before the attempt is `down`, which means that all its processes are gone.
-    if not current.down:
-        current.ends[event.node] = failures
+    if not attempt.down:
+        attempt.ends[event.node] = failures
 
     # A rank that zrun has ended is listed too, but has not failed by itself.
     has_own_failure = any(failure.kind is not FailureKind.ENDED_BY_US for failure in failures)
     node = job.nodes[event.node]
+    # The failures have arrived before the node's state says FAILED, so its `settled` is out of date.
     if has_own_failure and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
         node.settled = False  # its next report says whether more evidence will follow
     if job.stage in TRAINING and has_own_failure:
@@ -109,20 +111,20 @@ def _handle_fault_during_stop(context: EventContext, failures: list[Failure]) ->
 def check_member(context: EventContext, node: Member) -> None:
     """Handle a node's report if it shows that a rank has failed, or that the node's ranks are gone."""
     job = context.job
-    current = job.latest_attempt
-    assignment = current.assignment_of(node.name) if current is not None else None
-    if current is None or assignment is None or job.stage not in ACTIVE_STAGES:
+    attempt = job.latest_attempt
+    assignment = attempt.assignment_of(node.name) if attempt is not None else None
+    if attempt is None or assignment is None or job.stage not in ACTIVE_STAGES:
         return
 
     has_new_agent = node.boot != assignment.boot
-    runs_attempt = node.attempt == current.number and node.doing is not Doing.IDLE
+    runs_attempt = node.attempt == attempt.number and node.doing is not Doing.IDLE
     if has_new_agent and runs_attempt:
-        _adopt(current, node)  # the agent has restarted, but reports that the attempt is still running
+        _adopt(attempt, node)  # the agent has restarted, but reports that the attempt is still running
         return
 
     has_failed_rank = runs_attempt and node.doing is Doing.FAILED
     # `seen` is the newest attempt that the agent was ordered to run. So this node is not just waiting for its order.
-    has_ended_ranks = node.doing is Doing.IDLE and node.seen >= current.number
+    has_ended_ranks = node.doing is Doing.IDLE and node.seen >= attempt.number
     if job.stage in TRAINING:
         if has_failed_rank:
             fail_attempt(context, summary=f"a rank on {node.name} failed")
@@ -136,18 +138,18 @@ def check_member(context: EventContext, node: Member) -> None:
         if has_failed_rank:
             force_stop(context)
     else:
-        # The job is SETTLING or ENDING, so an incident is open already. A node is right to end its ranks in ENDING,
-        # where that is its order, and when it has lost the coordinator.
+        # The job is SETTLING or ENDING, so an incident is open already. A node that ends its ranks in SETTLING has had
+        # no order to do so. It counts as lost, unless the loss of the coordinator explains why it did.
         gave_up = has_ended_ranks and job.stage is Stage.SETTLING and not lost_coordinator(job)
         if has_new_agent or gave_up:
             add_lost_node(context, node)
 
 
-def _adopt(current: AttemptRecord, node: Member) -> None:
+def _adopt(attempt: AttemptRecord, node: Member) -> None:
     """Assign the node's part of the attempt to its new agent."""
-    current.assignments = tuple(
+    attempt.assignments = tuple(
         replace(assignment, boot=node.boot) if assignment.node == node.name else assignment
-        for assignment in current.assignments
+        for assignment in attempt.assignments
     )
 
 
@@ -181,11 +183,11 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
     """Record which leases are extended. A silent node whose extension has ended is lost now."""
     job = context.job
-    current = context.job.latest_attempt
-    if current is None or event.attempt != current.number or current.down:
+    attempt = context.job.latest_attempt
+    if attempt is None or event.attempt != attempt.number or attempt.down:
         return
-    previously_extended = current.extended
-    current.extended = frozenset(event.nodes)
-    for name in sorted(previously_extended - current.extended):
+    previously_extended = attempt.extended
+    attempt.extended = frozenset(event.nodes)
+    for name in sorted(previously_extended - attempt.extended):
         if job.nodes[name].silent:
             handle_node_lost(context, job.nodes[name])
