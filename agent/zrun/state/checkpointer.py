@@ -109,7 +109,7 @@ class Checkpointer:
         """The ranks that can write to the directory, or None if all can."""
         self.frozen_tensors: FrozenTensors | None = None
         """Set by `track_frozen`, on all ranks or on none."""
-        self._measured_replicas: Comparison | None = None
+        self._measured_comparison: Comparison | None = None
         """Which ranks held equal shards when `capture` last measured the state's size."""
         self._on_misfit = on_misfit
         self._aborted = aborted
@@ -124,7 +124,7 @@ class Checkpointer:
         self._may_write = threading.Event()
         """The background write waits for this event, for at most the `hold_s` of its request."""
         self._on_end = on_end
-        self._flight: SaveOutcome | None = None
+        self._in_flight_outcome: SaveOutcome | None = None
         """The outcome of the save in flight, which the background thread fills in."""
 
         self._newest = NewestState(
@@ -265,8 +265,8 @@ class Checkpointer:
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
         # The comparison stays the same object until the ranks' shards change in layout or in which of them are equal.
-        if state.replica_comparison is not self._measured_replicas:
-            self._measured_replicas = state.replica_comparison
+        if state.replica_comparison is not self._measured_comparison:
+            self._measured_comparison = state.replica_comparison
             world_size = self._consensus.world_size
             replica_counts = [len(equal) for equal in state.replica_comparison.equal_ranks]
             sizes = save_reserve.measure(state.shards, replica_counts, train_state.parameters(), world_size)
@@ -300,8 +300,8 @@ class Checkpointer:
         claim = self._claim
         if claim is None:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
-        if self._flight is not None:
-            raise RuntimeError(f"the save of step {self._flight.step} is still pending; call settle() first")
+        if self._in_flight_outcome is not None:
+            raise RuntimeError(f"the save of step {self._in_flight_outcome.step} is still pending; call settle() first")
 
         state = state or self.capture(train_state, progress)
         frozen = self.frozen_tensors if plan.omit_frozen else None
@@ -319,9 +319,9 @@ class Checkpointer:
         outcome.staged_bytes = sum(shard.bytes for shard in staged.shards.values())
         self._may_write.clear()
         self._background.start(lambda: self._commit_in_background(staged, identity, claim, outcome, hold_s))
-        self._flight = outcome
+        self._in_flight_outcome = outcome
         if staged.uses_live_tensors:  # there was no memory for a copy, so the write reads the script's own tensors
-            self._wait_for_live(staged)
+            self._wait_for_uncopied_save(staged)
 
     def _fits(self, size: int) -> bool:
         """Whether this rank can allocate `size` bytes while the others on its node allocate theirs. Collective."""
@@ -329,7 +329,7 @@ class Checkpointer:
         sizes = self._consensus.gather_integers(size)
         return not size or sum(sizes[rank] for rank in this_node(len(sizes)).ranks) <= limit
 
-    def _wait_for_live(self, staged: StagedState) -> None:
+    def _wait_for_uncopied_save(self, staged: StagedState) -> None:
         """Hold up training while a save reads the live tensors instead of a copy."""
         try:
             self._warn_once("there is too little host memory to copy the state, so training waits for each save")
@@ -391,12 +391,12 @@ class Checkpointer:
     @property
     def in_flight_step(self) -> int | None:
         """The step of the save in flight, until `wait_for_result` has ended that save."""
-        return self._flight.step if self._flight is not None else None
+        return self._in_flight_outcome.step if self._in_flight_outcome is not None else None
 
     @property
     def staged_bytes(self) -> int:
         """This rank's share of the save in flight."""
-        return self._flight.staged_bytes if self._flight is not None else 0
+        return self._in_flight_outcome.staged_bytes if self._in_flight_outcome is not None else 0
 
     @property
     def save_stage_text(self) -> str:
@@ -421,7 +421,7 @@ class Checkpointer:
         Raises CheckpointError on every rank if the save failed, or the collective's RuntimeError if a peer died.
         """
         self.wait()
-        outcome, self._flight = self._flight, None
+        outcome, self._in_flight_outcome = self._in_flight_outcome, None
         if outcome is None:
             return None
         if outcome.error is not None:

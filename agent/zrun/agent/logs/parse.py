@@ -109,7 +109,7 @@ _WORDS: Final = {
     "FATAL": (" FATAL ",),
 }
 """Keywords that must be whole words, with their space-delimited forms."""
-_BEGINNING: Final = re.compile(
+_EXCEPTION_START: Final = re.compile(
     r"(\[rank\d+\]: *)?(Fatal Python error|Traceback \(most recent call last\)|[\w.]*Error: )", re.ASCII
 )
 _TRACEBACK: Final = "Traceback (most recent call last)"
@@ -128,8 +128,8 @@ _KEYWORDS: Final = (
 The prefilter is one or two of the keyword's capital letters. One letter is found 8 times faster than two.
 """
 _CAPITALS: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
-_DROPPED: Final = bytes(byte for byte in range(256) if byte not in _CAPITALS)
-_WORDS_ALONE: Final = bytes(byte if re.match(rb"[\w\n]", bytes([byte])) else 32 for byte in range(256))
+_NON_CAPITALS: Final = bytes(byte for byte in range(256) if byte not in _CAPITALS)
+_PUNCTUATION_TO_SPACES: Final = bytes(byte if re.match(rb"[\w\n]", bytes([byte])) else 32 for byte in range(256))
 """A translation table that turns every byte but word characters and newlines into a space."""
 _SEARCH_LIMIT: Final = 4096
 """How many characters of a line are searched for keywords. A very long line is data."""
@@ -147,7 +147,7 @@ def level_of(text: str) -> str:
 def levels_of(data: bytes, text: str) -> str | list[str]:
     """Return one level for all lines of `text`, or one per line. `text` ends with a newline; `data` is its UTF-8."""
     # Most output has no keyword. Its capital letters alone are a much shorter text in which to rule one out.
-    capitals = data.translate(None, _DROPPED)
+    capitals = data.translate(None, _NON_CAPITALS)
     keywords = [
         (keyword.decode(), level)
         for prefilter, keyword, level in _KEYWORDS
@@ -183,7 +183,7 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
         return [keyword in line for line in lines]
     # The keywords of an exception, such as "Error: ", count only at the start of a line.
     if keyword not in _WORDS:
-        return [keyword in line and _begins_with(keyword, line) for line in lines]
+        return [keyword in line and _begins_exception(keyword, line) for line in lines]
 
     usual_form, *other_forms = _WORDS[keyword]
     matches = [usual_form in line for line in lines]  # as most loggers write it
@@ -192,7 +192,7 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
 
     # Turn punctuation into spaces and pad each line, so that "[ERROR]" matches too. One pass serves all lines.
     padded_text = " \n ".join(["", *lines, ""])
-    spaced_text = padded_text.encode().translate(_WORDS_ALONE).decode("ascii")
+    spaced_text = padded_text.encode().translate(_PUNCTUATION_TO_SPACES).decode("ascii")
     spaced_lines = spaced_text.split("\n")[1:-1]  # without the two empty lines that were added for the padding
     matches = [usual_form in line for line in spaced_lines]
     for other_form in other_forms:
@@ -200,8 +200,8 @@ def _match_keyword(keyword: str, lines: list[str]) -> list[bool]:
     return matches
 
 
-def _begins_with(keyword: str, line: str) -> bool:
-    beginning = _BEGINNING.match(line)
+def _begins_exception(keyword: str, line: str) -> bool:
+    beginning = _EXCEPTION_START.match(line)
     if beginning is not None and beginning[2].endswith(keyword):
         return True
     # An unfinished progress bar may precede the traceback on the same line.

@@ -17,7 +17,7 @@ _BEFORE_STEPS: Final = {Phase.BOOT, Phase.SETUP}
 
 
 @dataclass(frozen=True, slots=True)
-class _Printed:
+class _PrintedStep:
     """The latest step that a rank has printed. `changes` counts how often it has printed a new one."""
 
     step: int
@@ -31,7 +31,7 @@ class LogSteps:
 
     def __init__(self, pattern: str | None) -> None:
         self._pattern = re.compile(pattern) if pattern is not None else None
-        self._printed: dict[int, _Printed] = {}
+        self._printed: dict[int, _PrintedStep] = {}
 
     def scan(self, rank: int, texts: Sequence[str | list[str]], now: float) -> None:
         """Record the last step in a rank's new output, which is given oldest first as strings or lists of lines."""
@@ -48,10 +48,10 @@ class LogSteps:
     def _record(self, rank: int, step: int, now: float) -> None:
         previous = self._printed.get(rank)
         if previous is None:
-            self._printed[rank] = _Printed(step, now)
+            self._printed[rank] = _PrintedStep(step, now)
         elif previous.step != step:  # a repeated number is not progress
             step_s = (now - previous.at) / max(1, step - previous.step)
-            self._printed[rank] = _Printed(step, now, step_s, previous.changes + 1)
+            self._printed[rank] = _PrintedStep(step, now, step_s, previous.changes + 1)
 
     def apply_to(self, heartbeats: Mapping[int, HeartbeatState]) -> dict[int, HeartbeatState]:
         """Return the heartbeats, with printed steps filled in where they have no step count."""
@@ -75,7 +75,7 @@ def _from_the_end(text: str) -> Iterator[str]:
         end = begin
 
 
-def _with_printed_step(heartbeat: HeartbeatState, printed: _Printed) -> HeartbeatState:
+def _with_printed_step(heartbeat: HeartbeatState, printed: _PrintedStep) -> HeartbeatState:
     """Return the heartbeat as if the rank had reported the printed step itself."""
     phase = heartbeat.phase
     # No hook has seen the training begin, so the heartbeat may still show the set-up, whose timeout would then apply.

@@ -27,7 +27,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.training import training_of
 
-_LASTING: Final = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
+_RECURRING_OS_ERRORS: Final = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
 """These errors would recur in the next attempt, so they are no fault of the storage."""
 
 
@@ -78,7 +78,7 @@ def end_before_resume(rank: RankContext, error: BaseException | None, *, has_beg
 
 def _may_not_recur(error: BaseException) -> bool:
     """Whether the error comes from outside the script's code, as from the storage, another rank or the GPU."""
-    if isinstance(error, OSError) and not isinstance(error, _LASTING):
+    if isinstance(error, OSError) and not isinstance(error, _RECURRING_OS_ERRORS):
         return True
     if isinstance(error, (CheckpointError, ResumeRiskError, MemoryError, KeyboardInterrupt)):
         return True

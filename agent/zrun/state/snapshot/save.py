@@ -71,9 +71,9 @@ class Snapshots:
         """The newest snapshot, until `confirm`."""
         self._side_copy: SideCopy | None = None
         """The copy of the newest snapshot, if it overlapped with training."""
-        self._lent: Slot | None = None
+        self._lent_slot: Slot | None = None
         """The slot from which a save is writing a checkpoint."""
-        self._in_use: Callable[[], bool] | None = None
+        self._is_lent_slot_in_use: Callable[[], bool] | None = None
 
     # Ranks on one node split the shards that they have in common. Those that this rank copies are its *share*.
 
@@ -148,10 +148,12 @@ class Snapshots:
             for position, shard in shards_to_copy.items()
             if overlap and overlap.can_copy_later(shard.name) and overlap.stream.accepts(shard.local)
         }
+
         # `fill` copies the tensors now, except for the deferrable ones, which it returns with their destinations.
         deferred_pairs = slot.fill(tensors, self._threads, _fingerprints(frozen), deferrable)
         slot.omit(content_ids)
 
+        # Seal the slot: after the deferred copies if there are any, at once if it is small, and else on a thread.
         self._side_copy = None
         # The sealing thread competes with training if the rank has only one thread, or trains on the CPU.
         sealing_slows_training = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
@@ -208,15 +210,15 @@ class Snapshots:
             snapshot.finished.wait()
             return {snapshot.indices[position]: digest for position, digest in slot.digests.items()}
 
-        self._lent = slot
-        self._in_use = in_use
+        self._lent_slot = slot
+        self._is_lent_slot_in_use = in_use
         return HostCopy(dict(zip(snapshot.indices, slot.copies, strict=True)), digests)
 
     def slots_being_read(self) -> tuple[bool, bool]:
         """Return (whether a save is still reading the target, whether one is still reading the kept slot)."""
-        if self._lent is not None and self._in_use is not None and not self._in_use():
-            self._lent = None
-        return self._lent is self._target, self._lent is self._kept
+        if self._lent_slot is not None and self._is_lent_slot_in_use is not None and not self._is_lent_slot_in_use():
+            self._lent_slot = None
+        return self._lent_slot is self._target, self._lent_slot is self._kept
 
     # Completing and dropping snapshots
 

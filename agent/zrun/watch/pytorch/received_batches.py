@@ -39,10 +39,10 @@ class ReceivedBatches:
         self._data = rank.part(StepData)
         """What an error report says about the step's samples."""
         self._micro_batch_count = 0
-        self._untrained_pass = ""
+        self._pass_awaiting_training = ""
         """The name of the latest pass. It is cleared at that pass's first training batch, which begins an epoch."""
         self._pass_count = 0
-        self._computed_at_batch_start: object = None
+        self._counts_at_batch_start: object = None
         """The `computation_counts` when the current batch began. None if no further micro-batch may join it."""
 
     @contextmanager
@@ -64,8 +64,8 @@ class ReceivedBatches:
         if not isinstance(dataset, IterableDataset):  # a stream may read all its data to find its length
             with suppress(Exception):  # with a sampler of its own, it needs no length
                 size = len(dataset)
-        self._untrained_pass = f"[{self._pass_count},{size},{self._rank.world_size}]"
-        return self._untrained_pass
+        self._pass_awaiting_training = f"[{self._pass_count},{size},{self._rank.world_size}]"
+        return self._pass_awaiting_training
 
     def computation_counts(self) -> object:
         """Return the counts of autograd's nodes and of the updates. If both are as before, nothing was computed."""
@@ -78,7 +78,7 @@ class ReceivedBatches:
         """
         counts = self.computation_counts()
         # An evaluation creates no autograd nodes, so equal counts say nothing there, and each of its reads is a batch.
-        is_same_computation = training and counts == self._computed_at_batch_start
+        is_same_computation = training and counts == self._counts_at_batch_start
         is_full = self._micro_batch_count >= _MAX_MICRO_BATCHES
         # The loader has ended and no prefetcher has a batch left, so a later fault must not be blamed on the last one.
         is_exhausted = ends_pass and not batches
@@ -86,7 +86,7 @@ class ReceivedBatches:
             self._current_id = None
             self._micro_batch_count = 0
             self._data.release()
-            self._computed_at_batch_start = counts if training else None
+            self._counts_at_batch_start = counts if training else None
 
         # A resume reads batches only to return the loader to its position. The script does not train on those.
         if self._rank.is_replaying_batches:
@@ -97,7 +97,7 @@ class ReceivedBatches:
 
     def skip_computation(self) -> None:
         """Keep the next batch apart from the current one, although nothing is computed between them."""
-        self._computed_at_batch_start = None
+        self._counts_at_batch_start = None
 
     def _add_micro_batch(self, batch: NamedBatch, pass_name: str, *, training: bool) -> None:
         """Add a micro-batch to the current batch, and record it."""
@@ -115,8 +115,8 @@ class ReceivedBatches:
         # The batch is for the step after the last completed one. The two counters differ only in a resume's first step.
         step = max(rank.heartbeat.completed_step(), self._training.step) + 1
         if training:
-            if pass_name == self._untrained_pass:
-                self._untrained_pass = ""
+            if pass_name == self._pass_awaiting_training:
+                self._pass_awaiting_training = ""
                 self._data.begin_epoch(step)
             self._data.add(step, batch.samples, batch.stream.number if batch.stream is not None else None)
 

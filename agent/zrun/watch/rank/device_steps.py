@@ -37,7 +37,7 @@ class DeviceSteps:
         self.last_finished_step = step
         """The newest step whose kernels are known to have succeeded."""
         # Also synchronize the step before the range, so that its error cannot surface in the range's first step.
-        self._synchronized = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
+        self._synchronized_steps = range(sync_steps[0] - 1, sync_steps[1] + 1) if sync_steps else range(0)
         self._pending: deque[tuple[int, torch.Event]] = deque()
         """The steps that the device may not have finished, oldest first, each with the event recorded at its end."""
         self._guard = Guard("device step tracking", warn)
@@ -45,7 +45,7 @@ class DeviceSteps:
 
     def locates_errors(self, step: int) -> bool:
         """Return whether the step is synchronized, and the device has finished all steps before it."""
-        return step in self._synchronized and self.last_finished_step == step - 1
+        return step in self._synchronized_steps and self.last_finished_step == step - 1
 
     def end_step(self, step: int) -> None:
         """Call after the step's body. In a synchronized step, raises the error of a kernel that failed."""
@@ -70,15 +70,15 @@ class DeviceSteps:
                     raise
                 device_error = error
         # In other steps the error is left for the script's next device call to raise.
-        if device_error is not None and step in self._synchronized:
+        if device_error is not None and step in self._synchronized_steps:
             raise device_error
 
     def _advance(self, device: torch.device, step: int) -> None:
         """Count the step as finished if the device is idle, and otherwise record an event for `_poll` to check."""
-        if step in self._synchronized:
+        if step in self._synchronized_steps:
             synchronize([device])
         stream = torch.accelerator.current_stream(device)
-        if step in self._synchronized or stream.query():
+        if step in self._synchronized_steps or stream.query():
             self.last_finished_step = step
             self._pending.clear()
             return

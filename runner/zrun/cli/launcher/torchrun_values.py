@@ -44,9 +44,8 @@ def resolve(base: Torchrun, options: Mapping[str, str], node_rendezvous: Rendezv
     is_static = options.get("rdzv-backend", "static") == "static"
     has_port = bool(options.get("rdzv-endpoint")) or "master-port" in options
     # Given no port on a single node, a newer torchrun acts as if --standalone had been given.
-    standalone = "standalone" in options or (
-        not node_rendezvous and is_static and not has_port and not _has_default_port()
-    )
+    is_static_without_port = not node_rendezvous and is_static and not has_port
+    standalone = "standalone" in options or (is_static_without_port and not _has_default_port())
     values = replace(
         base,
         role=options.get("role", "default"),
@@ -59,20 +58,20 @@ def resolve(base: Torchrun, options: Mapping[str, str], node_rendezvous: Rendezv
     if node_rendezvous is not None:
         # An elastic job keeps the rendezvous port open for nodes that join later, so it cannot be the MASTER_PORT.
         uses_given_port = is_static and spec.nodes_min == spec.nodes_max
-        return (
-            replace(values, address=node_rendezvous.host, port=node_rendezvous.port, port_required=True)
-            if uses_given_port
-            else values
-        )
+        if uses_given_port:
+            return replace(values, address=node_rendezvous.host, port=node_rendezvous.port, port_required=True)
+        return values
     if standalone or not is_static:
-        return replace(values, address=_if_local(options.get("local-addr") or socket.getfqdn()))
+        return replace(values, address=_local_or_loopback(options.get("local-addr") or socket.getfqdn()))
 
     if endpoint := options.get("rdzv-endpoint"):
         host, port = split_endpoint(endpoint, DEFAULT_PORTS["static"])
     else:
         host = options.get("master-addr", _LOOPBACK).strip("[]")
         port = read_integer("--master-port", options.get("master-port", str(DEFAULT_PORTS["static"])), 65535)
-    return replace(values, address=_if_local(host), port=port, port_required=bool(port) and _names_port(spec, port))
+    return replace(
+        values, address=_local_or_loopback(host), port=port, port_required=bool(port) and _job_mentions_port(spec, port)
+    )
 
 
 def _read_signals(text: str) -> tuple[str, ...]:
@@ -95,7 +94,7 @@ def _has_default_port() -> bool:
     return bool(source) and "args.master_port is None" not in source
 
 
-def _if_local(host: str) -> str:
+def _local_or_loopback(host: str) -> str:
     """Return `host` if it is this machine, and otherwise the loopback address.
 
     The store of a single-node job runs here, so ranks that looked for it on another machine would wait forever.
@@ -103,7 +102,7 @@ def _if_local(host: str) -> str:
     return host if local_addresses(host) else _LOOPBACK
 
 
-def _names_port(spec: JobSpec, port: int) -> bool:
+def _job_mentions_port(spec: JobSpec, port: int) -> bool:
     """Return whether the port's number appears in the job's command, variables or script.
 
     Such a script may ignore MASTER_PORT, as with init_method="tcp://localhost:29500". If that port is taken, choosing

@@ -38,7 +38,7 @@ _COUNTED: Final = frozenset({Resource.OPEN_FILES, Resource.MAPPINGS})
 """The resources that are measured as a count. The others are measured in bytes."""
 _OWNERS: Final = {Role.RANK: "", Role.LOADER: "the loader workers of ", Role.CHILD: "the child processes of "}
 _KEPT_BATCHES: Final = "tensors kept from a DataLoader's workers (keep a .clone() instead)"
-_SUSPECTS: Final = {
+_USUAL_CAUSES: Final = {
     Resource.HOST_MEMORY: "a list or a cache that keeps something from every step",
     Resource.SHM: f"files left in /dev/shm, or {_KEPT_BATCHES}",
     Resource.GPU_MEMORY: "tensors kept from every step, such as a loss or an output without .item() or .cpu()",
@@ -46,7 +46,7 @@ _SUSPECTS: Final = {
     Resource.ADDRESS_SPACE: "a list or a cache that keeps something from every step",
     Resource.MAPPINGS: f"mapped files that are never closed, or {_KEPT_BATCHES}",
 }
-_SUSPECTS_IN_LOADER: Final = {
+_USUAL_CAUSES_IN_LOADER: Final = {
     Resource.OPEN_FILES: "files that the dataset opens and never closes",
     Resource.HOST_MEMORY: "a cache in the dataset, or a large Python list or dict, which each worker gradually copies",
     Resource.ADDRESS_SPACE: "a cache in the dataset",
@@ -55,8 +55,8 @@ _SUSPECTS_IN_LOADER: Final = {
 
 def advise_on(resource: Resource, role: Role = Role.RANK) -> str:
     """Name what usually makes the resource grow."""
-    in_loader = _SUSPECTS_IN_LOADER.get(resource) if role is Role.LOADER else None
-    return f"look for {in_loader or _SUSPECTS[resource]}"
+    in_loader = _USUAL_CAUSES_IN_LOADER.get(resource) if role is Role.LOADER else None
+    return f"look for {in_loader or _USUAL_CAUSES[resource]}"
 
 
 @dataclass(frozen=True, slots=True)

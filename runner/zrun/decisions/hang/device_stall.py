@@ -36,7 +36,7 @@ def resolve_waits(rows: Mapping[int, RankRow], standings: Standings) -> Standing
     reliable: dict[int, list[GroupPosition]] = {}
     for rank, positions in standings.items():
         if rank in rows:
-            reliable[rank] = [position for position in positions if _is_known(position, rows[rank])]
+            reliable[rank] = [position for position in positions if _is_reliable(position, rows[rank])]
 
     reached_by_all: dict[int, int] = {}  # by group, the newest collective that all members have reached
     for positions in reliable.values():
@@ -55,7 +55,7 @@ def _mark_waits(positions: list[GroupPosition], reached_by_all: Mapping[int, int
     ahead = [
         position for position in positions if position.on_device and position.sequence > reached_by_all[position.group]
     ]
-    waits = [_inside_oldest(position, reached_by_all[position.group] + 1) for position in ahead]
+    waits = [_waiting_inside(position, reached_by_all[position.group] + 1) for position in ahead]
 
     # The device waits in none of its other groups, whatever its host has entered there.
     others = [
@@ -68,7 +68,7 @@ def _mark_waits(positions: list[GroupPosition], reached_by_all: Mapping[int, int
     return others + waits
 
 
-def _is_known(position: GroupPosition, row: RankRow) -> bool:
+def _is_reliable(position: GroupPosition, row: RankRow) -> bool:
     """Return whether a position is reliable.
 
     The heartbeat keeps only a rank's last RING_SLOTS collectives. A group without any among them is reported at 0,
@@ -77,7 +77,7 @@ def _is_known(position: GroupPosition, row: RankRow) -> bool:
     return position.on_device or position.sequence > 0 or row.collectives_entered <= RING_SLOTS
 
 
-def _inside_oldest(position: GroupPosition, oldest: int) -> GroupPosition:
+def _waiting_inside(position: GroupPosition, oldest: int) -> GroupPosition:
     """Mark a position as waiting, and move it back to the collective numbered `oldest` if that one's `op` is known."""
     # A position knows only the latest run of equal operations, such as all_reduce from #15 to #17.
     is_op_known = position.same_op_from_sequence <= oldest
@@ -93,7 +93,7 @@ def diagnose_device_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis | Non
         return None
     if not all(observed.group_positions and observed.records_collectives for observed in live_ranks):
         return None
-    if mismatch := _find_mismatch(live_ranks):
+    if mismatch := _diagnose_device_mismatch(live_ranks):
         return mismatch
 
     # Follow the waits across the groups. The cause's `culprits` are the ranks at which they end.
@@ -155,7 +155,7 @@ def compare_devices(standings: Standings) -> dict[int, GroupPosition]:
     return {}
 
 
-def _find_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
+def _diagnose_device_mismatch(live_ranks: Sequence[ObservedRank]) -> Diagnosis | None:
     """Name the ranks whose collective differs from that of their group's majority, or else all that were compared."""
     positions = compare_devices({observed.rank: observed.group_positions for observed in live_ranks})
     cause = find_mismatch(positions)

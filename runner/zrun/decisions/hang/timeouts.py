@@ -30,6 +30,7 @@ _CUSTOM_PREFIX: Final = "own:"
 """Precedes the name of a custom phase in `phases_s`, to keep it apart from the built-in phases."""
 _RECENT_STEPS: Final = 256
 """The number of step samples retained; about one is taken per second."""
+_RECENT_PAUSES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +102,7 @@ class Limits:
 
     def record_pause(self, seconds: float) -> None:
         """Record the duration of a suspected hang that resolved without intervention."""
-        self._pauses = [*self._pauses, seconds][-8:]
+        self._pauses = [*self._pauses, seconds][-_RECENT_PAUSES:]
 
     def learned_timings(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt."""

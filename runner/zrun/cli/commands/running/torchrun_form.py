@@ -50,11 +50,11 @@ from zrun.spec.syntax.problem import Wrong
 
 _OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
 _OWN_OPTIONS: Final = ("name", "set", "run-dir", "allow-changed", "restart-args")
-_RESUMING: Final = ("resume", "step", "skip-batches")
+_RESUME_OPTIONS: Final = ("resume", "step", "skip-batches")
 PARSER: Final = replace(
     torchrun.PARSER,
     launcher="zrun",
-    names=(*torchrun.PARSER.names, *_OWN_FLAGS, *_OWN_OPTIONS, *_RESUMING),
+    names=(*torchrun.PARSER.names, *_OWN_FLAGS, *_OWN_OPTIONS, *_RESUME_OPTIONS),
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
@@ -62,7 +62,7 @@ PARSER: Final = replace(
 )
 # These options are no job fields. They are stored with the job, for its verdict and for the launches below it. zrun
 # adds the last two itself: the command line as it was typed, and the job that sends the notifications.
-_PASSED_ON: Final = ("fresh", *_RESUMING, "name", "rank-prefix", TYPED, NOTIFYING_JOB)
+_STORED_OPTIONS: Final = ("fresh", *_RESUME_OPTIONS, "name", "rank-prefix", TYPED, NOTIFYING_JOB)
 _LONGEST_TYPED: Final = 2000
 _TASK_WAIT_S: Final = 10
 """The default of `placement.wait` under srun, which never starts a dead task again."""
@@ -173,7 +173,7 @@ def _with_torchrun_settings(
     spec: JobSpec, given: dict[str, str], node_rendezvous: rendezvous.Rendezvous | None
 ) -> JobSpec:
     """Add what torchrun would tell the ranks, such as the store's port, and the options to store with the job."""
-    stored_options = {name: value for name, value in given.items() if name in _PASSED_ON}
+    stored_options = {name: value for name, value in given.items() if name in _STORED_OPTIONS}
     torchrun_settings = torchrun_values.resolve(Torchrun(options=stored_options), given, node_rendezvous, spec)
     # The signals of `--signals-to-handle` must reach the script as they are. If they were preemption signals too, an
     # agent that gets one from the scheduler would send the script SIGTERM first.
@@ -192,7 +192,7 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
     for name, value in pairs:
         if name in PARSER.flags and name != "fresh":
             words.append(f"--{name}")
-        elif name not in {"fresh", *_RESUMING}:
+        elif name not in {"fresh", *_RESUME_OPTIONS}:
             words += [f"--{name}={value}"] if value.startswith("-") else [f"--{name}", value]
     words += program
 

@@ -159,17 +159,8 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
     if not is_member(job, node.name):
         return
 
-    # A lease is *extended* while the node's ranks may still work with those of other nodes.
-    # A node is *excused* if all nodes of the attempt are silent.
-    if not is_lost(job, node) and not node.excused and is_extended(job, node):
-        context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
-        return
-    # Nor does silence prove that the ranks are gone if the node is excused, or is the only one.
     if not is_lost(job, node):
-        context.set_reason(
-            f"no contact with {node.name}; its workers may be alive, so zrun is waiting for its agent (restart.fence: "
-            "confirm)"
-        )
+        _explain_wait(context, node)
         return
 
     if job.stage in TRAINING:
@@ -178,6 +169,20 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
     add_lost_node(context, node)
     if job.stage in LEAVING:
         force_stop(context)
+
+
+def _explain_wait(context: EventContext, node: Member) -> None:
+    """Tell the user why a silent node does not count as lost."""
+    are_all_nodes_silent = node.excused
+    if not are_all_nodes_silent and is_extended(context.job, node):
+        # Other nodes report collectives, which need this node's ranks too. That has *extended* its lease.
+        context.set_reason(f"no contact with {node.name}; its ranks may still be training, so zrun is waiting")
+    else:
+        # No node can tell: all are silent, as behind a failed switch, or this is the job's only one.
+        context.set_reason(
+            f"no contact with {node.name}; its workers may be alive, so zrun is waiting for its agent (restart.fence: "
+            "confirm)"
+        )
 
 
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
