@@ -30,7 +30,7 @@ def start(rank: RankContext) -> None:
     stack_dumps.allow_ptrace()
     stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
     if rank.heartbeat is None or rank.script_caller is None:
-        return
+        return  # no agent watches this process
 
     sigterm_handler = SigtermHandler(rank, Termination(rank))
     sigterm_handler.arm()

@@ -1,7 +1,7 @@
 """Reads measured detection, recovery and save times from the verdict.json of earlier runs.
 
-`zrun plan` uses them in place of assumed values. A save has two rates: *staging* is the copy to host memory, which
-blocks the training, and *storage* is the whole write.
+`zrun plan` uses them in place of assumed values. A save has two rates: that of the copy to host memory, which blocks
+the training, and that of the whole write to storage.
 """
 
 from collections.abc import Iterable
@@ -55,10 +55,10 @@ class RunHistory:
         if len(large_saves) < _MIN_SAMPLES:
             return None
 
-        staging_rates = [save.bytes / save.ranks / save.blocked_s for save in large_saves if save.blocked_s > 0]
+        host_copy_rates = [save.bytes / save.ranks / save.blocked_s for save in large_saves if save.blocked_s > 0]
         return Rates(
             median(save.bytes / save.seconds for save in large_saves),
-            median(staging_rates) if len(staging_rates) >= _MIN_SAMPLES else None,
+            median(host_copy_rates) if len(host_copy_rates) >= _MIN_SAMPLES else None,
             f"{len(large_saves)} saves of up to {largest_bytes / 1e9:.3g} GB",
         )
 

@@ -28,6 +28,7 @@ _PROPAGATED_KILL_CODES: Final = (137, 247)
 """128 + 9 and -9: the exit codes of a script that propagates a child's SIGKILL."""
 _MAX_INCREMENTS: Final = 64
 _UNLIMITED: Final = 1 << 60
+"""cgroup v1 shows the absence of a limit as a number above this."""
 
 _Places = tuple[tuple[Path, ...], ...]
 """A process's cgroup directories, one tuple per hierarchy, innermost first."""
@@ -134,10 +135,10 @@ class MemoryWatch:
         self._sampled_at = unix
         for file in self._counters({self._agent_places, *(record.places for record in self._ranks.values())}):
             count = read_number(file, "oom_kill")
-            known = self._counts.get(file)
-            if known is not None and count > known:
+            previous_count = self._counts.get(file)
+            if previous_count is not None and count > previous_count:
                 increments = self._increments.setdefault(file, [])
-                increments.append(_Increment(before, unix, count - known))
+                increments.append(_Increment(before, unix, count - previous_count))
                 del increments[:-_MAX_INCREMENTS]
             self._counts[file] = count
 
@@ -158,7 +159,8 @@ def _parse_cgroups(text: str, root: Path) -> _Places:
             mount_points = (root, root / "unified")
         elif "memory" in controllers.split(","):
             mount_points = (root / "memory",)
-        # Seen from inside a container the path may be the host's: then the mount itself is the cgroup.
+        # Inside a container, the path may be the host's and not exist. Its last ancestor, the mount point, is then the
+        # cgroup. A path with ".." leads out of the container's cgroup namespace, and so has no visible directory.
         if ".." not in inside.parts:
             hierarchies += [tuple(top / ancestor for ancestor in (inside, *inside.parents)) for top in mount_points]
     return tuple(hierarchies)

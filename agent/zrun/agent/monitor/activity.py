@@ -103,6 +103,7 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     stall_start_tick = (still_since + offset_s) * procfs.TICKS_S
     children = filter(None, map(procfs.read_stat, descendants))
+    # /proc gives a start time in whole clock ticks since the boot. One tick is allowed for rounding.
     return any(child.alive and child.started >= int(stall_start_tick) - 1 for child in children)
 
 

@@ -37,7 +37,8 @@ _NO_DATA: Final = (type, ModuleType, threading.Thread, *FUNCTIONS)
 class _Scan(Walker):
     """Walks some globals once, and fills `entries` with a comparable summary of each value that it reaches.
 
-    It leaves out the objects in `saved`, whose changes do no harm because zrun saves them.
+    It leaves out the objects in `saved`, whose changes do no harm because zrun saves them. The limits below keep the
+    scan short, at the price that a change deeper down, or in an item that is not sampled, goes unnoticed.
     """
 
     max_items = 8
@@ -107,8 +108,9 @@ class LibraryGlobals:
         """Raise RefusalError if a library's global has changed. `saved` has the objects that zrun saves anyway."""
         scan = _Scan(saved)
         scan.run(self._roots())
-        for path, now in scan.entries.items():
-            if self._first.setdefault(path, now) != now and not Exemptions().covers(path):
+        for path, summary in scan.entries.items():
+            # The user can exempt a harmless global, by listing it in `checkpoint.transient`.
+            if self._first.setdefault(path, summary) != summary and not Exemptions().covers(path):
                 raise refuse_value(path, "belongs to a library and is not saved, but training changes it")
 
     def _roots(self) -> Iterator[tuple[str, Any]]:

@@ -51,6 +51,8 @@ def restoring_state_afterwards(trainer: Any) -> Iterator[None]:
         entries.clear()
         entries.update(saved_entries)
     for parameter, data, requires_grad in parameters:
+        # The hook may have assigned another tensor, as in `weight.data = weight.data * mask`.
+        # That is undone only for parameters that are not sharded.
         if not is_sharded(parameter) and address(parameter) != address(data):
             parameter.data = data
         if parameter.requires_grad != requires_grad:
@@ -69,10 +71,12 @@ class _CopyOnWrite(TorchDispatchMode):
         """The tensors that have no copy yet, by their address."""
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         for tensor in tensors:
-            if place := address(tensor):
-                self._untouched.setdefault(place, []).append(local_of(tensor).detach())
+            # A sparse tensor, for example, has the address 0. Writes to it are not undone.
+            if storage_address := address(tensor):
+                self._untouched.setdefault(storage_address, []).append(local_of(tensor).detach())
 
     def __torch_dispatch__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # An operation's schema marks the arguments that it writes, such as `self` of `mul_`, or `out` of `add`.
         schema = getattr(getattr(func, "_schema", None), "arguments", ())
         arguments = dict(zip((argument.name for argument in schema), args, strict=False)) | (kwargs or {})
         for argument in schema:

@@ -22,7 +22,7 @@ class EverySteps:
 
     def due(self, step: int) -> bool:
         """Return whether to save. Call once at the end of each step."""
-        return bool(self._every) and step % (self._every or 1) == 0
+        return bool(self._every) and step % (self._every or 1) == 0  # `or 1` is only for the type checker
 
     def saved(self) -> None:
         """Do nothing: other saves do not shift this schedule."""
@@ -79,6 +79,7 @@ class Countdown:
         self._last_check = (step, now)
 
         # Check again after half the remaining time, so that a slowdown is noticed early enough.
+        # With 60 s left and steps of 2 s, that is 15 steps ahead. While the pace is unknown, it is the next step.
         wait_s = min(left_s / 2, _MAX_WAIT_S)
         steps_ahead = 1 if not step_s else max(1, min(_MAX_WAIT_STEPS, int(wait_s / step_s)))
         # Every rank has computed its own values, but all go by those of rank 0.

@@ -4,8 +4,8 @@
     out/ckpt-20.pt, beside other saves               out/ckpt-20.pt    20
     out/step-20/model.pt, out/step-20/optimizer.pt   out/step-20       20
 
-A `Save` is all the files that the ranks wrote between two steps, and the `created_folders` that they made. Its `state_files`
-are those with training state, and `contents_by_file` says for each whether zrun saw weights or an optimizer in it.
+A `Save` is all the files that the ranks wrote between two steps. Its `state_files` are those with training state. A
+file's *contents* are flags that say whether zrun saw weights or an optimizer in it.
 """
 
 import os

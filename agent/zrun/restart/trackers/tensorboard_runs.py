@@ -28,7 +28,7 @@ _OTHER_UNIT: Final = 2
 
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):
-        return
+        return  # there is nowhere to remember anything for the next attempt
     observers = Observers(patches, rank)
     purger = _Purger(patches.module, rank)
     patches.around("SummaryWriter.__init__", _Writers(rank, observers.guard, purger).create)
@@ -60,9 +60,8 @@ class _Writers:
             requested = str(arguments.get("log_dir") or "")
             # Without a `log_dir`, SummaryWriter generates one from the time and its argument `comment`.
             is_generated = not requested or _GENERATED.search(requested)
-            if (
-                is_generated and not self._rank.is_forked_child
-            ):  # a forked child of the rank keeps the directory that it asks for
+            # A forked child of the rank keeps the directory that it asks for.
+            if is_generated and not self._rank.is_forked_child:
                 key = _GENERATED.sub("*", requested) or f"default:{arguments.get('comment', '')}"
                 previous = self._used_by_requested.get(requested) or self._run_ids.previous(key)
                 arguments["log_dir"] = previous or arguments.get("log_dir")
@@ -124,6 +123,7 @@ class _Purger:
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
         earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
         is_first_point = directory not in self._largest_leads
+        # Without earlier leads, no attempt has written points to hide. And every lead must show a count of steps.
         if is_first_point and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:
             last_valid_point = int(env.get(env.RESUME_STEP)) + max(earlier_leads)
             self._purge(writer, first_step=max(1, last_valid_point + 1))

@@ -99,7 +99,7 @@ def compare_with_save(recorded: Sample, stepped: list[Any], *, is_own: bool, has
     differences = _differences(recorded, live)
     certain_differences = {risk: what for risk, what in differences.items() if is_certain[risk]}
     if differences and not certain_differences:
-        return []
+        return []  # the differences may be harmless, so report neither a risk nor an agreement
     return _results(certain_differences, optimizers, hint_for(Risk.OPTIMIZER_DIFFERS))
 
 

@@ -38,6 +38,7 @@ class RestoredState:
             self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)
             what = f"after the resume, a callback changed {describe(comparison)}"
             fail_resume(self._rank, what, "Initialize weights only at step 0.")
+        # An agreement needs at least one tensor that was compared and is equal, and none that differs.
         if comparison.equal and not comparison.different:
             report_all(self._rank, [Agreed.WEIGHTS])
 

@@ -23,7 +23,8 @@ class Accumulation:
     update makes the step resumable.
 
     With several optimizers, that can lose gradients. Say that A updates in every step, and B in every fourth. Steps 1
-    to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in `unprotected_optimizers`.
+    to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in
+    `unprotected_optimizers`.
     """
 
     def __init__(self, train_state: TrainState) -> None:

@@ -53,13 +53,12 @@ class Replicas:
         self._comparison = Comparison([], [], {}, [])
         """The result of the last full comparison. Say that shard i is equal on ranks 0 and 1, and differs on rank 2:
 
-            equal[i]    {0, 1} on ranks 0 and 1, and {2} on rank 2
-            groups[i]   [{0, 1}, {2}] on rank 0, its lowest holder, and [] on the others
+            equal_ranks[i]          {0, 1} on ranks 0 and 1, and {2} on rank 2
+            holders_by_content[i]   [{0, 1}, {2}] on rank 0, its lowest holder, and [] on the others
         """
         self._own_groups: dict[str, _ReplicaGroup] = {}
         """The replica groups that this rank is in. Each key is a text that lists the group's ranks."""
         self._compare_calls = 0
-        """The number of calls of `compare`."""
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
         """Return which ranks hold shards equal to this rank's, and who writes them. Collective.

@@ -51,7 +51,7 @@ class FrozenTensors:
 
         (constructor)                   once the script has set up, before any restore
         begin                           before the first step
-        step_done, omitted              between steps
+        step_done, omitted_content_ids  between steps
         is_settled, omitted_in_memory   likewise
         close
 
@@ -113,7 +113,7 @@ class FrozenTensors:
             if known is None:
                 return shards, _describe(shards)
             return [shard for shard in shards if shard.key in known], known
-        except Exception:  # a capture meets the same error, and reports it
+        except Exception:  # nothing is omitted then; the next save meets the same error, and reports it
             return [], {}
 
     def begin(self, *, restored: bool, from_scratch: bool) -> None:
@@ -131,9 +131,9 @@ class FrozenTensors:
             # but `()` names no weights to check.
             replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
         except CheckpointError:  # on every rank
-            return
+            return  # `_initial_shards` stays empty, so nothing is ever omitted
 
-        # `replicas.shards_to_write` has the indices of the shards that this rank owns, and `equal` the holders of each shard.
+        # A shard's owner is the rank that would write it to a checkpoint.
         owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.shards_to_write}
         self._replicated = {
             shard.key for shard, equal in zip(shards, replicas.equal_ranks, strict=True) if len(equal) > 1
@@ -206,13 +206,13 @@ class FrozenTensors:
     def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
         """Return the content ids of those `chosen` shards that have not changed since the training began."""
         try:
-            now = _describe(chosen.values())
+            current_shards = _describe(chosen.values())
         except (CheckpointError, MemoryError, RuntimeError):
-            return {}
+            return {}  # without checksums, all of them are saved
         return {
-            index: now[shard.key].content_id
+            index: current_shards[shard.key].content_id
             for index, shard in chosen.items()
-            if now[shard.key] == self._initial_shards[shard.key]
+            if current_shards[shard.key] == self._initial_shards[shard.key]
         }
 
     # Snapshots
@@ -279,8 +279,8 @@ class FrozenTensors:
             if size := self._storage.unstored_bytes():
                 self._warn(
                     f"{format_size(size)} of frozen weights could not be stored "
-                    f"{f'({writer.failure_reason})' if writer.failure_reason else 'in time'}, so the checkpoint has only their "
-                    "checksums. The resume checks that the script builds the same ones"
+                    f"{f'({writer.failure_reason})' if writer.failure_reason else 'in time'}, so the checkpoint has "
+                    "only their checksums. The resume checks that the script builds the same ones"
                 )
         self._stop_by = None
         self.close()

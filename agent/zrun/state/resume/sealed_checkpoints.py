@@ -56,7 +56,7 @@ class SealedCheckpoints(Saver):
 
     1. After that step, the callback asks `is_requested`, and gets True.
     2. It has the framework write a checkpoint, directly or through `save_for_request`.
-    3. It calls `seal_and_report`, as after any checkpoint of the framework. That writes the seal, and sets `_sealed_step` to 40.
+    3. It calls `seal_and_report`, as after any checkpoint of the framework. That sets `_sealed_step` to 40.
     4. It calls `end_step`. At the safe point, the Training calls `save`, which only answers whether step 40 is sealed.
 
     `save_requested`, `save` and `on_any_rank` override Saver's methods, for the Training to call.
@@ -117,7 +117,7 @@ class SealedCheckpoints(Saver):
         self.seed = int(facts.get("seed", seed))
 
     def begin(self, chosen: Selection, models: list[Any]) -> dict[str, Any]:
-        """Restore DDP's buckets, and return the `facts` that `seal_and_report` has put in the seal. Call after loading."""
+        """Restore DDP's buckets, and return the `facts` from the checkpoint's seal. Call after loading."""
         facts = chosen.seal.facts if chosen.seal is not None else {}
         self._restore_buckets(models, facts.get("arrivals", []))
         if chosen.seal is not None and chosen.seal.world_size != self.world_size:
@@ -220,7 +220,7 @@ class SealedCheckpoints(Saver):
     # Saves
 
     def save_for_request(self, adapter: SaveAdapter, step: int) -> None:
-        """Have the framework make an extra save, which ends in a call of `seal_and_report` unless it fails. Collective."""
+        """Have the framework make an extra save, which ends in `seal_and_report` unless it fails. Collective."""
         outcome = save_extra(adapter, step, self.on_any_rank)
         if outcome.problem:
             self.context.note(RankEventKind.SAVE_FAILED, step=step, error=outcome.problem, path="", disk_full=False)

@@ -17,7 +17,7 @@ from zrun.watch.steps.training import Training
 
 
 class TrainingErrors:
-    """Judges the errors of one `train()` or `fit()` call. `offer.accepted_state` is the state it resumes from, if any."""
+    """Judges the errors of one `train()` or `fit()` call, which resumes from `offer.accepted_state`, if any."""
 
     def __init__(self, training: Training, offer: StateOffer) -> None:
         self._training = training
@@ -40,9 +40,9 @@ class TrainingErrors:
     def record(self, error: Exception, framework_step: int) -> None:
         """Record the error, and whether it came before the first step after a restore, which may have caused it."""
         if consensus.is_lost_peer(error):
-            return
+            return  # another rank has failed first, so this error is only a consequence
         has_stepped = self.restored_step is not None and self._training.step > self.restored_step
-        with suppress(Exception):  # the error's own code may fail, and must not replace it
+        with suppress(Exception):  # a failure to record, as in the error's `__str__`, must not replace the error
             if self._offer.accepted_state is not None and not has_stepped:
                 failed_restores.record_error(self._offer.accepted_state.step, error, follows_restore=True)
             else:

@@ -53,12 +53,12 @@ class RepeatedPrologue:
                 "run it only `if run.batch_index == 0`",
             )
 
-        for owner, state in self._stateful:
-            owner.load_state_dict(state)
+        for owner, state_dict in self._stateful:
+            owner.load_state_dict(state_dict)
         for group, saved in zip(self._train_state.param_groups(), self._groups, strict=False):
             for key in saved.keys() - {"params"}:
                 if isinstance(group.get(key), torch.Tensor):
-                    group[key].detach().copy_(saved[key])
+                    group[key].detach().copy_(saved[key])  # in place, since a compiled step may refer to this tensor
                 else:
                     group[key] = saved[key]
         self._state.assign(self._values)
@@ -105,6 +105,7 @@ class ResumedCount:
 def check_enumerate(context: RankContext, caller: FrameType) -> None:
     """Report `enumerate(run.batches())`, which counts from 0 in a resumed epoch."""
     code = caller.f_code
+    # A function that mentions `batch_index` probably starts its count there, and gets no warning.
     if "batch_index" not in code.co_names and "enumerate(" in linecache.getline(code.co_filename, caller.f_lineno):
         context.report_risk(
             Risk.INEXACT_RESUME,

@@ -1,11 +1,11 @@
 """Lays a snapshot out as a checkpoint with one file for each rank, and writes those files.
 
-A slot already has every digest, so the bytes are only verified and copied. Frozen tensors are omitted as in the job's
-other checkpoints (omission.py).
-
 persist.py uses this after the ranks have gone. A *slot* is a rank's snapshot file in memory, and the *catalog* says
-which rank stores which piece of each tensor. Of an omitted shard, a file has only the checksum, its *content id*. A
-written file is a safetensors file whose last tensor is an index:
+which rank stores which piece of each tensor. A slot already has every digest, so its bytes are only verified and
+copied.
+
+Frozen tensors are omitted as in the job's other checkpoints (omission.py). Of an omitted shard, a file has only the
+checksum, its *content id*. A written file is a safetensors file whose last tensor is an index:
 
     header | the shards' bytes | index: (start, end, offsets, shape, digest) of each shard
 """

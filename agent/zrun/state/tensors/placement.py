@@ -30,7 +30,8 @@ def record(shards: Iterable[Shard], model_device: torch.device) -> dict[str, str
     kinds = {PREFIX: model_device.type}
     for shard in shards:
         device = shard.local.device
-        if device != model_device and device.type != model_device.type:  # reading a type is the slow part
+        # The first test is only a shortcut: comparing devices is faster than reading their types.
+        if device != model_device and device.type != model_device.type:
             kinds[PREFIX + shard.name] = device.type
     return kinds
 

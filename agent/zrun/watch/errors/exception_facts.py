@@ -69,8 +69,9 @@ def read_facts(error: BaseException) -> Iterator[ExceptionFacts]:
 
 def _read_printed(failure: remote.RemoteFailure) -> ExceptionFacts:
     module, _, name = failure.exception.rpartition(".")
-    kind = vars(sys.modules.get(module, builtins)).get(name)
-    types = _name_types(kind) if isinstance(kind, type) else frozenset({_name_type(module, name)})
+    # The base classes are known only if this process has imported the exception's module too.
+    error_class = vars(sys.modules.get(module, builtins)).get(name)
+    types = _name_types(error_class) if isinstance(error_class, type) else frozenset({_name_type(module, name)})
     errno_match = _PRINTED_ERRNO.match(failure.message)
     return ExceptionFacts(
         types,
@@ -101,7 +102,7 @@ def _system_errno(types: frozenset[str], number: object, message: str) -> int | 
     if device_error_code(message) is not None:  # a network adapter returns EIO too
         return None
 
-    # A socket between ranks may also be "not connected" or shut down.
+    # "Not connected" and "shut down" may also describe a socket between ranks, and are then no sign of storage.
     is_of_peer = any(name.startswith("torch.Dist") for name in types) or "gloo" in message.lower()
     numbers = {errno.EIO, errno.ESTALE} if is_of_peer else STORAGE_ERRNOS
     return next((number for number in sorted(numbers) if os.strerror(number) in message), None)

@@ -1,10 +1,11 @@
 """Notices a loss that is NaN or infinite, and tells the agent without repeating itself. It does not import torch.
 
-A *streak* is a series of consecutive reported steps with such a loss. The agent gets these reports:
+A *streak* is a series of consecutive steps for which the script has reported such a loss. zrun *announces* these to
+the agent:
 
-    at once                    of the process's first streak
-    after LASTING_STEPS        of every streak, so that one early overflow does not hide a later divergence
-    at the next finite loss    that an announced streak has ended
+    the process's first streak       at once
+    every streak                     after LASTING_STEPS, so that one early overflow does not hide a later divergence
+    the end of an announced streak   at the next finite loss
 """
 
 import math
@@ -56,6 +57,7 @@ class LossWatch:
         if self._rank.drill_tracer is not None:
             self._rank.drill_tracer.record_losses(step, losses)
 
+        # If a likelier name appears, such as `loss` after `eval_loss`, forget the names that were watched so far.
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
             self._priority = priority
             self._non_finite = {}
@@ -67,7 +69,7 @@ class LossWatch:
             elif self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
                 self._non_finite.pop(name, None)
 
-        # This report has a watched loss, and all watched losses are finite now.
+        # `values` has a watched loss, and all watched losses are finite now.
         if priority and priority == self._priority and not self._non_finite:
             self._finite_step = step
             if self._owes_recovery:
@@ -88,7 +90,7 @@ class LossWatch:
         if announce and (lasting or not self._has_announced_any):
             self._has_announced_any = True
             self._owes_recovery = True
-            # Only the report of a lasting streak names the last step that had a finite loss.
+            # Only the announcement of a lasting streak names the last step that had a finite loss.
             last_finite_step = self._finite_step if lasting else None
             self._rank.note(
                 RankEventKind.BAD_LOSS,

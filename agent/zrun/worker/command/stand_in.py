@@ -43,13 +43,14 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     if folder is None:
         return None
     context = folder.context()
-    if env.get("SLURM_STEP_ID") != context.slurm_step:  # its other tasks cannot see the folder
+    # The command has run this launcher through srun, whose other tasks cannot see the CommandFolder.
+    if env.get("SLURM_STEP_ID") != context.slurm_step:
         _decline(launch, "it is a task of another srun; put zrun after srun")
         return None
     # If the command itself runs in several ranks of this node, only the first copy launches. The others end with 0.
     if context.is_spare_copy:
         folder.request_exit(0)
-    # `requested_exit_status()` has an exit status once the whole command must end, as after a preemption.
+    # The whole command must end, as after a preemption, so no further launch may begin.
     if folder.requested_exit_status() is not None:
         exit_after_caller(folder)
 

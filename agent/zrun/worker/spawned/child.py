@@ -140,7 +140,7 @@ def set_up(start: WorkerStart) -> None:
 
 def own_start() -> WorkerStart | None:
     """Return this process's WorkerStart, or None if it has none, or has only inherited its parent's by a fork."""
-    if not _current or _current[0].context.is_forked_child:  # a fork sets `is_forked_child` in the inherited context
+    if not _current or _current[0].context.is_forked_child:
         return None
     return _current[0].start
 

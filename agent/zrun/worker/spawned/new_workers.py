@@ -38,7 +38,8 @@ class NewWorkers:
         """Count `process` into a generation and return what it needs, or return None if it is no worker."""
         rank = self._rank
         is_from_mp_spawn = joining.is_from_torch_spawn(process)
-        # A fork of the script (`rank.is_forked_child`) starts only helpers. So does a script with a process group or a Session.
+        # A fork of the script starts only helpers. So does a script with a process group or a Session, because it
+        # does the training itself.
         if rank.is_forked_child or script_children.has_group_or_session(rank):
             return None
         if not (is_from_mp_spawn or self._may_train(process)):
@@ -60,6 +61,7 @@ class NewWorkers:
         )
 
     def _may_train(self, process: Any) -> bool:
+        # The workers of a DataLoader or of a Pool, for example, are daemons.
         is_helper = process.daemon or joining.module_of(process).startswith(_HELPER_PACKAGES)
         return "torch" in sys.modules and not is_helper and not self.trains_alone()
 

@@ -95,13 +95,13 @@ class HiddenImports:
         if (module := self._hidden.get(name)) is None or not is_importing():
             return None
 
-        # `describe_before_import` describes the process as it is now. The preloaded modules are valid only if that equals `first`, the
-        # description from the earlier attempt. A forked child of the rank cannot start over, and uses them anyway.
-        first = self._first
-        if not self._rank.is_forked_child and self._state.describe_before_import(first.module) != first:
+        # The preloaded modules are valid only if the process is now as it was before that import in the earlier
+        # attempt. A forked child of the rank cannot start over, and uses them anyway.
+        first_import = self._first
+        if not self._rank.is_forked_child and self._state.describe_before_import(first_import.module) != first_import:
             self._rank.warn(
-                f"before it imports {first.module}, the script does something other than in the previous attempt, "
-                "so it starts over without the standby's imports"
+                f"before it imports {first_import.module}, the script does something other than in the previous "
+                "attempt, so it starts over without the standby's imports"
             )
             self._start_over()
         return ModuleSpec(name, self, loader_state=module)  # type: ignore[arg-type]
@@ -146,7 +146,7 @@ class HiddenImports:
         """Warn of variables that a preloaded library has read, and to which the script now gives other values."""
         recorded = ImportRecord.read(self._record).variables
         if recorded is None:
-            return
+            return  # the earlier attempt completed no step, or its record is lost, so there is nothing to compare with
 
         differing = {name for name, _ in current.items() ^ recorded.items()}
         # Leave out the variables that the imports have set themselves.

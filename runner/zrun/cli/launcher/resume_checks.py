@@ -31,10 +31,7 @@ def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, ro
 
 
 def check_not_held(target: Target) -> None:
-    """Raise UsageError if a Slurm job may still continue the run, which is then *held*.
-
-    Inside an allocation, the narrower test `excludes_other_jobs` applies, so that it can take over from a job that is ending.
-    """
+    """Raise UsageError if a Slurm job may still continue the run, which is then *held*."""
     standing = slurm_queue.look_up(target.folder)
     if standing is not None and (standing.excludes_other_jobs if slurm_job.from_env() else standing.may_continue_run):
         raise UsageError(f"{target.job} is live", target.resume_hint())

@@ -49,22 +49,25 @@ class ChangeFeed:
     async def changed(
         self, after: int = 0, allowed: Callable[[], bool] = lambda: True
     ) -> AsyncIterator[list[tuple[int, str]]]:
-        """Yield batches of (version, job) changed since `after`, for as long as `allowed()` is true."""
+        """Yield batches of (version, job) for the jobs that have changed since the version `after`.
+
+        `allowed` tells whether the client's credential is still valid. It is asked before each batch.
+        """
         if after > self._version:
             after = 0  # a version from before the coordinator restarted
 
         wake = asyncio.Event()
         self._readers.add(wake)
-        interruptions = self._interruptions
+        interruptions_at_start = self._interruptions
         try:
-            while not self._over and interruptions == self._interruptions:
+            while not self._over and interruptions_at_start == self._interruptions:
                 wake.clear()
-                changed = sorted((version, job) for job, version in self._versions.items() if version > after)
-                if changed and not allowed():
+                batch = sorted((version, job) for job, version in self._versions.items() if version > after)
+                if batch and not allowed():
                     return
-                if changed:
-                    after = changed[-1][0]
-                    yield changed
+                if batch:
+                    after = batch[-1][0]
+                    yield batch
 
                 await wake.wait()
                 if not self._over:

@@ -80,10 +80,11 @@ class UserCode:
         `frames` are files and functions, innermost first. torch counts only with `in_torch`, since the user's own call
         of it usually says enough.
         """
-        passed_over = {"zrun"} if in_torch else {"zrun", "torch"}
+        skipped_packages = {"zrun"} if in_torch else {"zrun", "torch"}
         for file, function in takewhile(lambda frame: not self.is_user_file(frame[0]), frames):
             module = self._installed_module(file)
-            if module and module[0] not in passed_over and function.isidentifier():
+            # `isidentifier` leaves out frames such as <lambda> and <module>, which name no function.
+            if module and module[0] not in skipped_packages and function.isidentifier():
                 return ".".join([*module, function])
         return None
 
@@ -114,8 +115,8 @@ def functions_in(text: str) -> list[tuple[str, str]]:
 
 
 def _find_frames(text: str) -> list[re.Match[str]]:
-    main = _main_thread(text)
-    return list(_FAULTHANDLER_FRAME.finditer(main)) or list(_PY_SPY_FRAME.finditer(main))
+    thread_dump = _main_thread(text)
+    return list(_FAULTHANDLER_FRAME.finditer(thread_dump)) or list(_PY_SPY_FRAME.finditer(thread_dump))
 
 
 def _main_thread(text: str) -> str:

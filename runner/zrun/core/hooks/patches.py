@@ -82,6 +82,7 @@ def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     # `all` and a layer's name spare the essential features. `gpu` turns off those that call the device's driver.
     if (is_left_out and not feature.essential) or (GPU in disabled and feature.on_device):
         return True
+    # A feature cannot work without one of its required hooks, or without a feature that it needs.
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
     if any(name in disabled for name in names):
         return True

@@ -33,8 +33,8 @@ _FORMATS: Final = re.compile(
 class Scrubber:
     """Hides known and suspected credentials.
 
-    Pass all variables and texts to the `add_secrets` methods before calling `scrub`. A value that has a telling name in one
-    text is then hidden in all of them.
+    Pass everything to `learn_variables` and `learn_text` before calling `scrub`. If one text has `API_KEY=abcd1234`,
+    that value is then hidden in all of them, also where it appears without its name.
     """
 
     def __init__(self, secrets: Iterable[str]) -> None:

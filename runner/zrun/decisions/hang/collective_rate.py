@@ -41,6 +41,7 @@ class CollectiveRate:
         if row.cpu_cores_used >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
             self._worked_at = now
 
+        # Reports that follow each other within a second make only one beat, so that a short burst is no loop.
         if row.collectives_entered > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
                 self._longest_s = max(self._longest_s, now - self._beat_at)
@@ -56,6 +57,7 @@ class CollectiveRate:
         if self._sequence < _MIN_COLLECTIVES:
             return None
 
+        # After only a few beats, the rank may still be in its set-up, and gets the longer minimum: 60 s instead of 8 s.
         seconds = max(WARM_FLOOR_S if self._beats >= _MIN_REPORTS else PHASE_FLOOR_S, FACTOR * self._longest_s)
         source = f"no steps reported; {self._sequence} collectives ran, at most {format_seconds(self._longest_s)} apart"
         return Limit("setup", seconds, source)

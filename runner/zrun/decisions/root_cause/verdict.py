@@ -1,6 +1,7 @@
 """The `Verdict` on a failed attempt, and a function that builds it for each kind of root cause.
 
-choice.py decides which of them applies, and passes it all of the attempt's failures, the likeliest cause first.
+choice.py decides which of them applies, and passes it all of the attempt's failures. Where that argument is called
+`ordered`, the likeliest cause comes first.
 """
 
 from collections.abc import Iterable, Sequence
@@ -100,6 +101,7 @@ def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClas
     # If the ranks had different batches, naming one would suggest that all have failed on it.
     if any(failure.batch != cause.batch for failure in alike):
         headline = headline.replace(f", batch {cause.batch}", "")
+    # A library's error for a full disk may not mention the disk, so add the line that does.
     if fault is FaultClass.DISK and not mentions_disk_full(headline):
         detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
         if detail:

@@ -3,8 +3,7 @@
 They hold the same information as the status object, but stay cheap at 10,000 ranks: ranks are encoded as bytes
 (rank_grid.py), and details that grow with the world size are fetched on demand.
 
-A *row* is one rank's packed heartbeat, and a *block* holds the rows of one node. A *mirror* is the copy of a node's
-snapshot on its neighbour.
+A *row* is one rank's packed heartbeat. A *mirror* is the copy of a node's snapshot on its neighbour.
 """
 
 import math
@@ -71,10 +70,10 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     """Return the job's live status at machine time `now`."""
     job_pace = pace(reports.node_rows)
     hung = hung_ranks(job)
-    world = 0
+    world_size = 0
     if job.latest_attempt is not None and not job.has_ended:
-        world = job.latest_attempt.world_size or 0
-    ranks = ranks_view(reports.node_rows, hung, world, over=job.has_ended, blamed=_root_cause_ranks(job))
+        world_size = job.latest_attempt.world_size or 0
+    ranks = ranks_view(reports.node_rows, hung, world_size, over=job.has_ended, blamed=_root_cause_ranks(job))
 
     return {
         "job": job.job,
@@ -169,11 +168,13 @@ def rank_rows(job: Job, reports: LiveReports, first: int, count: int) -> list[Pl
     blamed = _root_cause_ranks(job)
     hung = hung_ranks(job)
     views = []
-    for block, row in select_rows(reports.node_rows, first, count):
-        positions = reports.collective_positions_of(block.node).get(row.rank, ())
+    for node_rows, row in select_rows(reports.node_rows, first, count):
+        positions = reports.collective_positions_of(node_rows.node).get(row.rank, ())
         # The "" stands for the name of a custom phase, which the packed rows do not carry.
-        rank = rank_view(row, block.report_age_s, "", positions, hung, reports.standstill.limit_s, over=job.has_ended)
-        view: PlacedRank = {"node": block.node, **rank}
+        rank = rank_view(
+            row, node_rows.report_age_s, "", positions, hung, reports.standstill.limit_s, over=job.has_ended
+        )
+        view: PlacedRank = {"node": node_rows.node, **rank}
         if blamed is not None and view["state"] == "failed" and row.rank not in blamed:
             view["state"] = "absent"
         views.append(view)

@@ -114,6 +114,7 @@ class Draft:
             if record is None or record["layout"] != layout.id:
                 continue
             file = ShardFile(**record["file"])
+            # If the file is gone or truncated, its receipt does not count, and the rank needs another writer's.
             if sizes.get(file.path) == file.bytes:
                 by_rank.setdefault(file.rank, Receipt(layout.id, file, Omitted(**record["omitted"])))
         return by_rank
@@ -161,7 +162,7 @@ class Draft:
             except (CheckpointError, UnicodeDecodeError):  # without hard links, a kill can leave half of it
                 self._store.write(path, text)
 
-        # If another process had just moved the folder, writing the manifest has created an empty one.
+        # If another process had just renamed the folder, writing the manifest has recreated it without tensor files.
         names = self._store.files(self.folder)
         if not any(file.path in names for file in manifest.files):
             self._store.remove(path)

@@ -106,7 +106,7 @@ def has_concurrent_groups(entries: Sequence[Entry]) -> bool:
 
 def checkpoints(files: Files) -> Files:
     """Return the files that hold training state or, if there are none, the auxiliary ones."""
-    # The kinds rise from OTHER (0, such as a log) over AUXILIARY (such as a bare tensor) to STATE.
+    # The kinds are ordered: OTHER (such as a log) < AUXILIARY (such as a bare tensor) < STATE.
     files = {path: file for path, file in files.items() if file.kind != Kind.OTHER}
     candidates = {path: file for path, file in files.items() if not is_temporary(path)}
     if not candidates:  # temporary names count only if there are no others

@@ -2,7 +2,7 @@
 
 `submit` serves `zrun launch --on slurm`. A *task* is a task of a job array, and any other job has one task.
 
-    1. Choose each task's run. The choice has a `folder` if it continues a run, and is `needs_no_start` if Slurm has that run.
+    1. Choose each task's run: a new one, or an earlier one's `folder`. A run that Slurm still has needs no start.
     2. Render the script, create the new runs' directories, and call sbatch.
     3. Record the Slurm job in each run, with a Submission from which `resubmit` repeats the call for `zrun resume`.
 
@@ -74,7 +74,7 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
     with runs.launch_lock(job_files[0].runs_dir):
         if len(job_files) > 1:
             job_files = _assign_earlier_runs(job_files)
-        # A *foreign* run has files of another user. A new run replaces it, unless `--resume` makes that an error.
+        # A new run replaces one that has files of another user, unless `--resume` makes that an error.
         choices = [
             reject_other_users_run(job_file.choose(), is_asked=job_file.resume is not None) for job_file in job_files
         ]

@@ -76,7 +76,7 @@ class Viewer:
             return view_torch_object(value)
         if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
             return view_callable(value, self._own)
-        # `is_random_generator` means a random generator. Python's generators follow below.
+        # SystemRandom draws from the operating system, and has no state to save.
         if is_random_generator(value) and not issubclass(kind, random.SystemRandom):
             return self._of_random(value)
 
@@ -115,6 +115,8 @@ class Viewer:
         if is_service(kind) and not has_local_values and not self._own.includes_module(module):
             return View(Kind.FIXED, name_of(kind))
 
+        # A thread, or a library's queue, socket or pool, has state that changes outside the loop and cannot be saved.
+        # A multiprocessing.Value is exempt from this rule.
         is_shared_value = module == "multiprocessing.sharedctypes"
         is_thread = issubclass(kind, threading.Thread)
         if is_thread or (is_in(module, _CONCURRENT) and not is_shared_value and not self._own.includes_module(module)):

@@ -77,20 +77,20 @@ class LastHealthySave:
             return
         if bad_step not in self._choices:
             if len(self._choices) >= _MAX_SAVES:
-                return
+                return  # nothing is kept from before this bad loss, and the script deletes its files as without zrun
             self._choices[bad_step] = choice = _choose(saves, bad_step)
             self._report(choice.safe_step, choice.safe_files)
 
         choice = self._choices[bad_step]
-        doomed_paths = _files_to_preserve(list(paths), choice.unpreserved_files, known=saves)
-        choice.unpreserved_files.difference_update(doomed_paths)
+        paths_to_preserve = _files_to_preserve(list(paths), choice.unpreserved_files, known=saves)
+        choice.unpreserved_files.difference_update(paths_to_preserve)
 
         # `keep` tries these folders and these ways of keeping a file in turn. `in_place` says that the script is about
         # to write into the file, which would change a hard link to it too.
         places = kept_files.places(self._backup_dir, Path(f"before-step-{bad_step}"), root.parent)
         means = kept_files.means_against(in_place=in_place)
         try:
-            for path in filter(Path.is_file, doomed_paths):
+            for path in filter(Path.is_file, paths_to_preserve):
                 relative_path = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / relative_path for place in places], *means)
                 if path in choice.safe_files:
@@ -101,7 +101,7 @@ class LastHealthySave:
                     self._rank.warn(f"{root} was saved before the bad loss, so it is preserved in {backup_folder}")
         except OSError as error:
             self._rank.warn(f"{root} was saved before the bad loss, and could not be preserved: {error}")
-        if doomed_paths:
+        if paths_to_preserve:
             # The script is about to destroy the originals, so point the user to the backups from now on.
             self._report(choice.safe_step, choice.safe_backups)
 

@@ -75,7 +75,7 @@ class OpenSave:
         if at_boundary and self._rank.phase()[0] is Phase.SAVE:
             self._active_at = now
 
-        # While that phase lasts, more files may follow, whatever their number was last time.
+        # The save seems complete once it has as many files as the last one, unless the phase SAVE still lasts.
         has_all_files = 0 < self._files_of_last_save <= self._files and self._rank.phase()[0] is not Phase.SAVE
         # The short limit includes _SAMPLE_S, because a write is noticed only at the next sample.
         quiet_limit_s = _LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S

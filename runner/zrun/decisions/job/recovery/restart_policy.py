@@ -117,6 +117,8 @@ def _decide_by_settings(
     all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
     if _is_max_restarts_zero(job) and not all_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
+    # A script that takes no steps and appends to data files would append the same data again. So it is restarted only
+    # if the user asks for that, with another policy than `auto` or with a rule.
     if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
@@ -132,6 +134,7 @@ def _decide_for_outage(
     if (outage_wait := decide_wait(job, attempt, incident)) is not None:
         if outage_wait.delay_s is None:  # there is to be no further try
             return Decision(restart=False, reason=outage_wait.reason)
+        # If all nodes are shutting down, there is no time to wait for the outage's end.
         delay_s = 0.0 if all_leave else outage_wait.delay_s
         return Decision(
             restart=True, reason=outage_wait.reason, backoff_s=delay_s, is_exempt_from_limits=True, is_outage_retry=True
@@ -148,7 +151,11 @@ def _decide_for_outage(
 def _decide_by_cause(
     job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, rule: Match | None
 ) -> Decision:
-    """Decide for a job that may restart. `rule` is the user's rule that asks for a restart, if one matches."""
+    """Decide for a job that may restart.
+
+    `rule` is the user's rule that asks for a restart, if one matches. It overrides the conclusions that zrun draws from
+    a repeated failure: to move the ranks, or to blame a bug or the data.
+    """
     if option_decision := _decide_for_resume_option(job, incident):
         return option_decision
 
@@ -219,6 +226,7 @@ def _decide_for_resume_option(job: Job, incident: Incident) -> Decision | None:
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
         reason = "not retried: the script has taken no step with any of zrun's values for its resume option"
         return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
+    # At the limit, the failure counts as an ordinary crash, and so uses a restart.
     refused_values = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refused_values < _MAX_OPTION_TRIES:
         return Decision(
